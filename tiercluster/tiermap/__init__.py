@@ -7,7 +7,7 @@ Commands are loaded on first use, because a client of the cache only reads maps.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .delta import MapDelta, diff, patch
+from .delta import diff, patch
 from .encoding import (
     MAX_STATE_BYTES,
     decode_delta,
@@ -22,7 +22,6 @@ from .encoding import (
 )
 from .types import (
     DEFAULT_REPLICAS,
-    FORCED,
     GIVEN_UP,
     LOST,
     MAX_EVENTS,
@@ -41,7 +40,6 @@ from .types import (
     STOPPED,
     TIERS,
     AdminState,
-    ClusterStop,
     Event,
     Evidence,
     Health,
@@ -58,7 +56,6 @@ from .types import (
     TierRecord,
     TierRef,
     TierState,
-    VoterChange,
     Voters,
     Whereabouts,
     are_strangers,
@@ -74,7 +71,7 @@ from .types import (
 )
 
 if TYPE_CHECKING:
-    from .command_encoding import MAX_COMMAND_BYTES, decode_command, encode_command
+    from .command_encoding import decode_command, encode_command
     from .commands import (
         SLOW,
         AbandonStep,
@@ -118,7 +115,6 @@ if TYPE_CHECKING:
         VoterReady,
     )
     from .machine import (
-        Guard,
         apply,
         outcome_of,
         refusal_of_slow,
@@ -136,10 +132,8 @@ else:
 
 __all__ = [
     "DEFAULT_REPLICAS",
-    "FORCED",
     "GIVEN_UP",
     "LOST",
-    "MAX_COMMAND_BYTES",
     "MAX_EVENTS",
     "MAX_MEMBERS",
     "MAX_NODE_ID_CHARS",
@@ -162,7 +156,6 @@ __all__ = [
     "AwaitDisks",
     "Barrier",
     "ChangeVoters",
-    "ClusterStop",
     "Command",
     "DiskPlaced",
     "DiskReadOnly",
@@ -172,14 +165,12 @@ __all__ = [
     "Drained",
     "Event",
     "Evidence",
-    "Guard",
     "HandedOver",
     "Health",
     "History",
     "LastCopies",
     "LimitNamespace",
     "Loss",
-    "MapDelta",
     "MapState",
     "Member",
     "NodeBackfilled",
@@ -215,7 +206,6 @@ __all__ = [
     "ValuesLost",
     "Visit",
     "VoidLedger",
-    "VoterChange",
     "VoterReady",
     "Voters",
     "Whereabouts",

@@ -53,10 +53,10 @@ from tiercluster.tiermap import (
     encode_state,
     patch,
 )
-from tiercluster.tiermap.raft import DamagedError, JournalError, snapshot
+from tiercluster.tiermap.raft import JournalError, snapshot
 from tiercluster.tiermap.raft.data_directory import MAGIC as MARKER_MAGIC
 from tiercluster.tiermap.raft.data_directory import read_marker
-from tiercluster.tiermap.raft.files import seal
+from tiercluster.tiermap.raft.files import DamagedError, seal
 from tiercluster.tiermap.raft.journal import VOTE_MAGIC, _scan, read_vote
 from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import is_append, loads

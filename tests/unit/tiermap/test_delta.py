@@ -6,16 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.tiermap import (
-    MapDelta,
-    Member,
-    NodeState,
-    TierMap,
-    decode_delta,
-    diff,
-    encode_delta,
-    patch,
-)
+from tiercluster.tiermap import Member, NodeState, TierMap, decode_delta, diff, encode_delta, patch
+from tiercluster.tiermap.delta import MapDelta
 
 N1, N2, N3 = (Member(f"n{i}", f"a:{i}") for i in (1, 2, 3))
 OLD = TierMap("c", 4, 2, (N1, N3), "dd")

@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.tiermap import (
-    MAX_COMMAND_BYTES,
     MAX_EVENTS,
     MAX_MEMBERS,
     MAX_OUTCOMES,
@@ -45,6 +44,7 @@ from tiercluster.tiermap import (
     event_to_json,
     evidence,
 )
+from tiercluster.tiermap.command_encoding import MAX_COMMAND_BYTES
 from tiercluster.tiermap.types import MAX_COUNT
 
 FAILED = TierFailed(

@@ -20,6 +20,6 @@ each subject, and `verdicts.py` has what they share.
 """
 
 from .dispatch import apply, outcome_of
-from .guard import Guard, refusal_of_slow, refusal_of_unplacing
+from .guard import refusal_of_slow, refusal_of_unplacing
 
-__all__ = ["Guard", "apply", "outcome_of", "refusal_of_slow", "refusal_of_unplacing"]
+__all__ = ["apply", "outcome_of", "refusal_of_slow", "refusal_of_unplacing"]

@@ -18,16 +18,14 @@ from .events import (
     Stalled,
     Superseded,
 )
-from .files import DamagedError, JournalError, lock_directory
-from .settings import MAX_FRAME_BYTES, RaftKeys, RaftSettings
+from .files import JournalError, lock_directory
+from .settings import RaftKeys, RaftSettings
 
 __all__ = [
-    "MAX_FRAME_BYTES",
     "Application",
     "Applied",
     "BarrierDone",
     "ConsensusEvent",
-    "DamagedError",
     "Healed",
     "JournalError",
     "LeaderStatus",

@@ -15,7 +15,8 @@ from tests.integration.cli.staged import UNREACHABLE, StagedCluster, drained, st
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.exit_codes import Stop
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier, VoterChange
+from tiercluster.tiermap import Drain, Member, NodeState, Tier
+from tiercluster.tiermap.types import ClusterStop, VoterChange
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}

@@ -31,7 +31,8 @@ from tiercluster.node.peers.membership.serving_lease import ELECTION_S
 from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
-from tiercluster.tiermap import ClusterStop, Member, TierMap, decode_delta, decode_map, patch
+from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
+from tiercluster.tiermap.types import ClusterStop
 
 
 def store(value: bytes) -> Store:

@@ -9,7 +9,6 @@ import pytest
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
-    Guard,
     Health,
     Member,
     NodeState,
@@ -17,6 +16,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRecord,
 )
+from tiercluster.tiermap.machine.guard import Guard
 
 
 def node(name: str, out: str = "", state: NodeState = NodeState.UP, weight: float = 1.0) -> Member:

@@ -22,11 +22,14 @@ from tiercluster.tiermap import (
     ResolveSplitBrain,
     Tier,
     TierMap,
-    VoterChange,
     VoterReady,
     apply,
 )
-from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP, MAX_SPLIT_BRAIN_VERSION
+from tiercluster.tiermap.types import (
+    FORCED_RECONFIGURATION_GAP,
+    MAX_SPLIT_BRAIN_VERSION,
+    VoterChange,
+)
 
 UP, DOWN = NodeState.UP, NodeState.DOWN
 

@@ -17,15 +17,9 @@ import zmq
 
 from tests.harness.bomb import Bomb
 from tests.harness.ports import free_ports
-from tiercluster.tiermap.raft import (
-    MAX_FRAME_BYTES,
-    Applied,
-    BarrierDone,
-    Healed,
-    RaftCounters,
-    Sick,
-)
+from tiercluster.tiermap.raft import Applied, BarrierDone, Healed, RaftCounters, Sick
 from tiercluster.tiermap.raft.member import RaftMember
+from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES
 
 from .loopback import Loopback
 

@@ -14,16 +14,14 @@ from tiercluster.tiermap import (
     ON_ETCD,
     TIERS,
     AdminState,
-    ClusterStop,
     Health,
     Member,
     NodeState,
     Tier,
     TierMap,
     TierRecord,
-    VoterChange,
 )
-from tiercluster.tiermap.types import AUTOPILOT_OFF
+from tiercluster.tiermap.types import AUTOPILOT_OFF, ClusterStop, VoterChange
 
 from .statuses import WELL
 

@@ -19,16 +19,8 @@ from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import Selection
-from tiercluster.tiermap import (
-    FORCED,
-    GIVEN_UP,
-    STOPPED,
-    TIERS,
-    AdminState,
-    Health,
-    NodeState,
-    Tier,
-)
+from tiercluster.tiermap import GIVEN_UP, STOPPED, TIERS, AdminState, Health, NodeState, Tier
+from tiercluster.tiermap.types import FORCED
 from tiercluster.values.serialization import PERSISTENT
 
 MAX_SENT_BYTES = MAX_AHEAD_BYTES + PORTION_BYTES + MiB
