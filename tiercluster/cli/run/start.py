@@ -180,7 +180,8 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     _check_ports(settings)
     with suppress(OSError):  # the node reports what is wrong with its directory
         disk_size.record(settings)
-    _watch_input(until_eof)
+    if until_eof:
+        threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
     if machine is not None:
         ctx.exit(supervise(machine, partial(_print_ready, effective, f" shards={machine.count}")))
     try:
@@ -218,11 +219,6 @@ def _check_ports(settings: NodeSettings) -> None:
         if problem := port_problem(port.address):
             whose = f" of shard {port.node}" if port.node else ""
             raise Stop(Code.FAILED, f"--{port.name} {port.address}{whose}: {problem}")
-
-
-def _watch_input(until_eof: bool) -> None:
-    if until_eof:
-        threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
 
 
 def _stop_at_eof() -> None:

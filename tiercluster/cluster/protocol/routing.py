@@ -39,7 +39,6 @@ from tiercluster.tiermap import (
     Places,
     Tier,
     TierMap,
-    TierRecord,
     TierRef,
 )
 
@@ -542,7 +541,7 @@ def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> 
     open_tiers = _open_tiers(member)
     for record in member.tiers:
         if record.tier not in open_tiers:
-            skipped[str(TierRef(member.id, record.tier))] = _why_not_tier(record)
+            skipped[str(TierRef(member.id, record.tier))] = _worded(record.state, record.reason)
     return skipped
 
 
@@ -556,10 +555,6 @@ def _why_not_owner(tier_map: TierMap, node: str) -> str:
     if member.state is NodeState.UP:
         return "none of its tiers is readable"
     return _worded(member.state, member.reason)
-
-
-def _why_not_tier(record: TierRecord) -> str:
-    return _worded(record.state, record.reason)
 
 
 def _worded(state: str, reason: str) -> str:

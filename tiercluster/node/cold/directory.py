@@ -272,7 +272,7 @@ def remove_files(directory: str) -> None:
 
 def remove_log(directory: str) -> None:
     remove_marker(directory)
-    _unlink(directory, lambda name: name.endswith(OF_LOG) or _is_old(name))
+    _unlink(directory, lambda name: name.endswith(OF_LOG) or name.startswith(OLD_STORE))
 
 
 def remove_ledger(directory: str) -> None:
@@ -284,10 +284,6 @@ def remove_ledger(directory: str) -> None:
         os.unlink(path)
         sync_directory(directory)
     _unlink(directory, lambda name: name.startswith(LEDGER))
-
-
-def _is_old(name: str) -> bool:
-    return name.startswith(OLD_STORE)
 
 
 def set_aside(directory: str, name: str) -> str:

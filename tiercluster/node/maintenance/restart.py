@@ -172,10 +172,6 @@ class Shutdown(Job):
     def is_over(self) -> bool:
         return self._phase is _OVER
 
-    @property
-    def _cold_is_usable(self) -> bool:
-        return self._store.is_disk_writable
-
     def seal(
         self,
         tier_map: TierMap,
@@ -259,7 +255,7 @@ class Shutdown(Job):
         for _ in range(SWEEP_A_TICK):
             self._sweep.sweep_slot(now)
         self._swept += SWEEP_A_TICK
-        if not self._cold_is_usable:
+        if not self._store.is_disk_writable:
             self._close(now)
         elif self._swept >= SLOTS:
             self._begin_to_move()
@@ -277,13 +273,13 @@ class Shutdown(Job):
         for work in self._work:
             work.step(STOP_STEP_BYTES, now)
         is_done = all(work.is_done for work in self._work)
-        if is_done or self._is_late(now) or not self._cold_is_usable:
+        if is_done or self._is_late(now) or not self._store.is_disk_writable:
             self._phase = _Phase.FLUSHING
 
     def _flush(self, now: float) -> None:
         """Close the store once all pending writes are on disk, or can no longer be expected."""
         store = self._store
-        if self._is_late(now) or not self._cold_is_usable:
+        if self._is_late(now) or not self._store.is_disk_writable:
             self._close(now)
         elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
