@@ -163,7 +163,7 @@ def test_a_line_from_after_the_start_of_a_rotation_outlasts_it(
 ) -> None:
     def works(keys: CurveKeys) -> bool:
         node = load_node_keys(Path("keys"), "n1")
-        return keys.public in node.known and node.server.public in (keys.server, *keys.others)
+        return keys.public in node.credentials and node.server.public in (keys.server, *keys.others)
 
     before = load_client_keys(make_line())
     assert "--token" in run("keygen", "--out=keys", "--rotate=start").err

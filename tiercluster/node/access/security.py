@@ -90,11 +90,6 @@ class NodeKeys:
     old_folders: tuple[str, ...] = ()
 
     @property
-    def known(self) -> frozenset[bytes]:
-        """Every public key that is accepted."""
-        return frozenset(self.credentials)
-
-    @property
     def credentials(self) -> Mapping[bytes, Credential]:
         """The credential of every accepted public key."""
         nodes = {public: Credential(f"(node {node})", Role.NODE) for node, public in self.nodes}

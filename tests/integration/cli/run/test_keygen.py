@@ -59,15 +59,15 @@ def test_what_is_revoked_during_a_rotation_stays_out_and_the_rotation_ends(
 ) -> None:
     for step in STEPS[:done]:
         run("keygen", "--out", str(keys), "--rotate", step)
-    before = load_node_keys(keys, "n1").known
+    before = load_node_keys(keys, "n1").credentials.keys()
     for suffix in (".key", ".key_secret"):
         (keys / stem).with_suffix(suffix).unlink()
-    revoked = before - load_node_keys(keys, "n1").known
+    revoked = before - load_node_keys(keys, "n1").credentials.keys()
     assert len(revoked) == 2
     anew = [("--node", "n3", "--client", "web")] if is_made_anew else []
     for arguments in [*anew, *(("--rotate", step) for step in STEPS[done:])]:
         assert run("keygen", "--out", str(keys), *arguments).code == 0
-        assert not revoked & load_node_keys(keys, "n1").known
+        assert not revoked & load_node_keys(keys, "n1").credentials.keys()
 
 
 def test_a_rotation_of_one_key_ends_although_that_is_revoked(run: Run, keys: Path) -> None:
@@ -85,7 +85,7 @@ def test_a_revoked_key_that_is_left_on_a_node_stays_out_when_its_name_is_reused(
 ) -> None:
     def accepted() -> set[bytes]:
         found = load_node_keys(copy, "n1")
-        return {*found.known, *found.servers}
+        return {*found.credentials, *found.servers}
 
     for step in STEPS[:done]:
         run("keygen", "--out", str(keys), "--rotate", step)
@@ -158,12 +158,12 @@ def test_a_client_follows_a_rotation_after_it_has_changed_its_directory(
 
 
 def test_half_a_next_pair_does_not_keep_a_key_from_being_rotated(run: Run, keys: Path) -> None:
-    before = load_node_keys(keys, "n1").known
+    before = load_node_keys(keys, "n1").credentials.keys()
     run("keygen", "--out", str(keys), "--rotate", "start")
     (keys / "nodes/next/n2.key").unlink()
     for step in STEPS:
         run("keygen", "--out", str(keys), "--rotate", step)
-    assert not before & load_node_keys(keys, "n1").known
+    assert not before & load_node_keys(keys, "n1").credentials.keys()
 
 
 def test_a_revoked_key_is_not_said_to_be_kept(run: Run, keys: Path) -> None:
@@ -270,12 +270,12 @@ def test_while_keys_are_rotated_a_node_knows_both_and_shows_one(run: Run, keys: 
     started = load_node_keys(keys, "n1")
     assert started.own == before.own
     assert started.server == before.server
-    assert len(started.known) == 2 * len(before.known)
+    assert len(started.credentials) == 2 * len(before.credentials)
     assert len(started.servers) == 2
 
     assert run("keygen", "--out", str(keys), "--rotate", "switch").code == 0
     switched, new_web = load_node_keys(keys, "n1"), load_client_keys(keys / "clients" / "web")
-    assert switched.known == started.known
+    assert switched.credentials.keys() == started.credentials.keys()
     assert set(switched.servers) == set(started.servers)
     assert switched.own != before.own
     assert switched.server.public == switched.servers[0] == new_web.server
@@ -285,7 +285,7 @@ def test_while_keys_are_rotated_a_node_knows_both_and_shows_one(run: Run, keys: 
 
     assert run("keygen", "--out", str(keys), "--rotate", "finish").code == 0
     finished = load_node_keys(keys, "n1")
-    assert finished.known == started.known - before.known
+    assert finished.credentials.keys() == started.credentials.keys() - before.credentials.keys()
     assert finished.servers == (switched.server.public,)
     assert load_client_keys(keys / "clients" / "web").others == ()
 
@@ -295,8 +295,8 @@ def test_one_key_can_be_replaced_alone(run: Run, keys: Path) -> None:
     for step in ("start", "switch", "finish"):
         assert run("keygen", "--out", str(keys), "--rotate", step, "--client", "web").code == 0
     after = load_node_keys(keys, "n1")
-    assert after.known - before.known == after.clients.keys()
-    assert before.known - after.known == before.clients.keys()
+    assert after.credentials.keys() - before.credentials.keys() == after.clients.keys()
+    assert before.credentials.keys() - after.credentials.keys() == before.clients.keys()
     assert after.server == before.server
 
 
