@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.node_status import NodeStatus
@@ -26,19 +26,12 @@ def open_admin(invocation: Invocation) -> AbstractContextManager[Admin]:
     Raises:
         Stop: The credentials cannot be read.
     """
-    return invocation.make_admin(invocation) if invocation.make_admin else _admin(invocation)
-
-
-@contextmanager
-def _admin(invocation: Invocation) -> Iterator[Admin]:
+    if invocation.make_admin is not None:
+        return invocation.make_admin(invocation)
     try:
-        admin = Admin(invocation.addresses, CALL_S, invocation.credentials, invocation.proxy)
+        return Admin(invocation.addresses, CALL_S, invocation.credentials, invocation.proxy)
     except ValueError as error:  # unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
-    try:
-        yield admin
-    finally:
-        admin.close()
 
 
 def fetch_view(invocation: Invocation) -> View:
