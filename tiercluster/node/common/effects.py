@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
     UNBOUND,
+    Ack,
     Fields,
     Kind,
     Reply,
@@ -30,6 +31,7 @@ from .cold_messages import ColdCommand
 from .messages import ShardReport
 
 Answer = tuple[Status, Result, bytes]  # the last is the body
+ACK: Answer = Status.OK, Ack(), b""
 
 
 @dataclass(slots=True)

@@ -17,7 +17,6 @@ from dataclasses import replace
 from math import inf
 
 from tiercluster.cluster.protocol.messages import (
-    Ack,
     DropValues,
     Fault,
     FindParts,
@@ -42,7 +41,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdFault
-from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox
 from tiercluster.node.common.jobs import Counters, Schedule, Turn, Work
 from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
@@ -99,7 +98,6 @@ from tiercluster.tiermap import MapState, Tier, TierMap
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
-_ACK = Status.OK, Ack(), b""
 
 
 class ShardEngine:
@@ -464,7 +462,7 @@ class ShardEngine:
             self.outbox.cold(ColdFault(*how))
         else:
             (self.store.hot if tier is Tier.HOT else self.store.warm).faults.use(plan, now)
-        return _ACK
+        return ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
         """Take an answer of the cold process, and continue the work that waited for the disk."""

@@ -25,7 +25,6 @@ from tiercluster.cluster.protocol.messages import (
     IDEMPOTENCY_KEY_BYTES,
     OK,
     QUERY_SEQ,
-    Ack,
     Confirmed,
     Counter,
     Flags,
@@ -42,7 +41,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.effects import Answer, Origin, Outbox, Remembered, ToPeer
+from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
@@ -85,7 +84,6 @@ _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
-_ACK = OK, Ack(), b""
 _STALE_BACKFILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 
@@ -564,7 +562,7 @@ class ReplicationReceiver(Job):
         )
         if good:
             self._backfill.begin(message.node, good, message.ticket)
-        return _ACK
+        return ACK
 
     def counters(self) -> Counters:
         return (

@@ -30,7 +30,6 @@ from tiercluster.cluster.large.placement import counts_as_copy, others_needed, t
 from tiercluster.cluster.protocol.messages import (
     MAX_OFFERED_ROWS,
     OK,
-    Ack,
     Fields,
     Kind,
     NoteReads,
@@ -43,7 +42,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
-from tiercluster.node.common.effects import Answer, Outbox, ToPeer
+from tiercluster.node.common.effects import ACK, Answer, Outbox, ToPeer
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -83,7 +82,6 @@ YOUNG_S = 0.5  # for which a row may be newer than the one that another holder h
 MAX_UNDECIDED = 8192
 
 _LACKING = bytes((RowState.LACKING,))
-_ACK = OK, Ack(), b""
 _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
 
 
@@ -222,7 +220,7 @@ class Reconciler(Job):
             For an offer, a `RowState` for each key. Otherwise an acknowledgment.
         """
         if self._store.is_sealed:
-            return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else _ACK
+            return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else ACK
         match args:
             case NoteReads():
                 self._note_reads(args, now)
@@ -232,7 +230,7 @@ class Reconciler(Job):
                 self._backfill.repair(args.node, args.keys)
             case OfferRows():
                 return OK, RowStates(self._consider(args, now)), b""
-        return _ACK
+        return ACK
 
     def _tell(self, node: str, kind: Kind, make: Callable[[slice], Fields], count: int) -> None:
         """Send ``count`` keys to a node in batches, without waiting for answers.

@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections import defaultdict
 from functools import partial
 
-from tiercluster.cluster.protocol.messages import OK, Ack, Kind, Reply, StartBackfill
+from tiercluster.cluster.protocol.messages import Ack, Kind, Reply, StartBackfill
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.common.effects import Answer
+from tiercluster.node.common.effects import ACK, Answer
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -159,4 +159,4 @@ class Returns(Job):
             return NOT_NOW
         self._completeness.expect(told.slots)
         self._untold.update(s for s in told.slots if table[s][0] == node)
-        return OK, Ack(), b""
+        return ACK

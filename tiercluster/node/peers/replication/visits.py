@@ -18,8 +18,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 
-from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
-from tiercluster.node.common.effects import Answer
+from tiercluster.cluster.protocol.messages import Ack, HasFetched, Kind, Reply
+from tiercluster.node.common.effects import ACK, Answer
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -175,5 +175,5 @@ class Visits(Job):
         is_relied_on = self._view.me in relied_on(self._view.map.serving)
         is_fetching = is_relied_on and not slots.isdisjoint(self._store.completeness.incomplete)
         if is_peered and self._returns.has_told(slots) and not is_fetching:
-            return OK, Ack(), b""
+            return ACK
         return NOT_NOW

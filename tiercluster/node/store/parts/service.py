@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 from tiercluster.cluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.cluster.protocol.messages import (
-    Ack,
     DropValues,
     Evicts,
     FindParts,
@@ -38,7 +37,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
-from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Release
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -218,7 +217,7 @@ class PartService(Job):
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         for id in args.ids:
             self._note_evicted(id, args)
-        return Status.OK, Ack(), b""
+        return ACK
 
     def _note_evicted(self, id: bytes, drop: DropValues) -> None:
         """Handle another member's eviction: drop the value here too, or recheck its copies."""
