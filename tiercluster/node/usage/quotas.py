@@ -132,18 +132,14 @@ class Quotas(Job):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._accounts and self._may_evict and (self._rounds or self._ahead(1)))
+        return bool(self._accounts and self._store.holds_slots and (self._rounds or self._ahead(1)))
 
     def is_ready(self, now: float) -> bool:
         """Return whether eviction is urgent, because writes have run far beyond a quota.
 
         Writes that arrive by replication cannot be refused.
         """
-        return bool(self._accounts and self._may_evict and self._ahead(2))
-
-    @property
-    def _may_evict(self) -> bool:
-        return bool(self._store.kept) and not self._store.is_sealed
+        return bool(self._accounts and self._store.holds_slots and self._ahead(2))
 
     def _counted_bytes(self, account: Account) -> float:
         return max(account.entry_bytes, 0) + self._store.parts.bytes_by_namespace[account.name]
@@ -178,7 +174,7 @@ class Quotas(Job):
         return True
 
     def tick(self, now: float) -> None:
-        if not (self._accounts and self._may_evict):
+        if not (self._accounts and self._store.holds_slots):
             return
         store = self._store
         is_settled = not (store.unchecked or store.ledger_index.unloaded)

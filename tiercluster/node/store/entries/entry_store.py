@@ -261,6 +261,11 @@ class EntryStore(Job):
         return self.tier_health.tiers[COLD].is_readable
 
     @property
+    def holds_slots(self) -> bool:
+        """Whether the store keeps any slots, and is not sealed for a stop."""
+        return bool(self.kept) and not self.is_sealed
+
+    @property
     def is_disk_writable(self) -> bool:
         return COLD in self.tier_health.writable
 

@@ -492,7 +492,7 @@ class LedgerWriter(Job):
         most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
         has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
         is_behind = has_many or table.pending_bytes > most_bytes
-        is_new_map = self._map_version != self._view.version and self._holds_slots
+        is_new_map = self._map_version != self._view.version and self._store.holds_slots
         if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
         if self.is_shrinking or self._is_awaited_elsewhere or table.yielding:
@@ -521,10 +521,6 @@ class LedgerWriter(Job):
                 or abs(self._wall.offset_s - self._offset_s) > CLOCK_STEP_S
             )
         )
-
-    @property
-    def _holds_slots(self) -> bool:
-        return bool(self._store.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
         """Return the size limit of the ledger, given the space for large values and the log.
