@@ -260,7 +260,7 @@ class ShardEngine:
             self.cold_queue,
             self._recovery,
             is_starting=lambda: self.startup.is_undecided,
-            on_damage=lambda ids: self.parts.tell_lacking(ids),
+            on_damage=lambda ids: self.parts.room.tell_lacking(ids),
         )
         self.parts: PartService = PartService(
             view,

@@ -117,8 +117,8 @@ class PartService(Job):
         self._lane = background.lane()  # for the copies that arrive
         table.watch_removals(self.replicator.forget)
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
-        self.extras = ExtraCopies(store, rule, self.tell_lacking)
-        self.room = Room(view, store, self.collector, outbox, self._are_moving, self.extras)
+        self.extras = ExtraCopies(store, rule, lambda ids: self.room.tell_lacking(ids))
+        self.room: Room = Room(view, store, self.collector, outbox, self._are_moving, self.extras)
         self.inliner = Inliner(table, files, outbox, self._has_place, self._note_hit)
         self._rule = rule
         self._offer = ChannelOffer()
@@ -188,10 +188,6 @@ class PartService(Job):
         """Return whether the files of these dead large values have been deleted from the disk."""
         left = [value for value in values if value in self._table.ended]
         return not (left or self._table.unlinked or self._files.unlinking)
-
-    def tell_lacking(self, ids: list[bytes]) -> None:
-        """Tell the other members that this node has discarded parts of these large values."""
-        self.room.tell_lacking(ids)
 
     def _are_moving(self) -> bool:
         return self.replicator.missing > 0 or not self._files.takes_parts
