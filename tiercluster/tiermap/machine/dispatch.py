@@ -6,48 +6,9 @@ import hashlib
 from dataclasses import replace
 from typing import assert_never
 
+from tiercluster.tiermap import commands
 from tiercluster.tiermap.command_encoding import encode_command
-from tiercluster.tiermap.commands import (
-    AbandonStep,
-    AwaitDisks,
-    Barrier,
-    ChangeVoters,
-    Command,
-    DiskPlaced,
-    DiskReadOnly,
-    DiskUnplaced,
-    Drain,
-    Drained,
-    DrainStalled,
-    HandedOver,
-    LastCopies,
-    LimitNamespace,
-    NodeBackfilled,
-    NodeJoined,
-    NodeSaved,
-    NodeStopped,
-    NodeStopping,
-    OfferVote,
-    Rebalanced,
-    RecoverVoters,
-    RemoveNode,
-    ReplicaInSync,
-    ReplicaOutOfSync,
-    ReportReachable,
-    ReportUnreachable,
-    ResolveSplitBrain,
-    Restore,
-    ResumeCluster,
-    StopCluster,
-    TierFailed,
-    TierRecovered,
-    TierRecovering,
-    UseLedgers,
-    ValuesLost,
-    Visit,
-    VoidLedger,
-    VoterReady,
-)
+from tiercluster.tiermap.commands import Command
 from tiercluster.tiermap.types import (
     MAX_EVENTS,
     MAX_OUTCOMES,
@@ -66,17 +27,17 @@ from .verdicts import Verdict, done, for_all, stale
 
 DIGEST_CHARS = 32
 _MOVE_KEYS = (
-    Drain,
-    Drained,
-    DrainStalled,
-    DiskUnplaced,
-    DiskPlaced,
-    NodeBackfilled,
-    Rebalanced,
-    HandedOver,
-    ReplicaOutOfSync,
-    ReplicaInSync,
-    Visit,
+    commands.Drain,
+    commands.Drained,
+    commands.DrainStalled,
+    commands.DiskUnplaced,
+    commands.DiskPlaced,
+    commands.NodeBackfilled,
+    commands.Rebalanced,
+    commands.HandedOver,
+    commands.ReplicaOutOfSync,
+    commands.ReplicaInSync,
+    commands.Visit,
 )
 
 
@@ -121,81 +82,81 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
     if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
         return stale(tier_map.why_stopped)
     match command:
-        case NodeJoined():
+        case commands.NodeJoined():
             return nodes.node_joined(tier_map, command)
-        case NodeStopping():
+        case commands.NodeStopping():
             return stops.node_stopping(tier_map, command)
-        case StopCluster():
+        case commands.StopCluster():
             return stops.stop_cluster(tier_map)
-        case AwaitDisks():
+        case commands.AwaitDisks():
             return stops.await_disks(tier_map, command)
-        case NodeSaved():
+        case commands.NodeSaved():
             return stops.node_saved(tier_map, command)
-        case ResumeCluster():
+        case commands.ResumeCluster():
             return stops.resume_cluster(tier_map, command)
-        case NodeStopped():
+        case commands.NodeStopped():
             return nodes.node_stopped(tier_map, command)
-        case ReportUnreachable():
+        case commands.ReportUnreachable():
             return reports.report_unreachable(tier_map, command)
-        case ReportReachable():
+        case commands.ReportReachable():
             return reports.report_reachable(tier_map, command)
-        case RemoveNode():
+        case commands.RemoveNode():
             return for_all(tier_map, command, nodes.remove_node)
-        case ChangeVoters():
+        case commands.ChangeVoters():
             return voters.change_voters(tier_map, command)
-        case VoterReady():
+        case commands.VoterReady():
             return voters.voter_ready(tier_map, command)
-        case OfferVote():
+        case commands.OfferVote():
             return voters.offer_vote(tier_map, command)
-        case AbandonStep():
+        case commands.AbandonStep():
             return voters.abandon_step(tier_map, command)
-        case RecoverVoters():
+        case commands.RecoverVoters():
             return voters.recover_voters(tier_map, command)
-        case ResolveSplitBrain():
+        case commands.ResolveSplitBrain():
             return voters.resolve_split_brain(tier_map, command)
-        case TierFailed():
+        case commands.TierFailed():
             return tiers.tier_failed(tier_map, command)
-        case TierRecovering():
+        case commands.TierRecovering():
             return tiers.tier_recovering(tier_map, command)
-        case TierRecovered():
+        case commands.TierRecovered():
             return tiers.tier_recovered(tier_map, command)
-        case DiskReadOnly():
+        case commands.DiskReadOnly():
             return disks.disk_read_only(tier_map, command)
-        case DiskUnplaced():
+        case commands.DiskUnplaced():
             return disks.disk_unplaced(tier_map, command)
-        case DiskPlaced():
+        case commands.DiskPlaced():
             return disks.disk_placed(tier_map, command)
-        case Drain():
+        case commands.Drain():
             return tiers.drain(tier_map, command)
-        case DrainStalled():
+        case commands.DrainStalled():
             return tiers.drain_stalled(tier_map, command)
-        case Drained():
+        case commands.Drained():
             return tiers.drained(tier_map, command)
-        case Restore():
+        case commands.Restore():
             return for_all(tier_map, command, tiers.restore)
-        case NodeBackfilled():
+        case commands.NodeBackfilled():
             return replication.node_backfilled(tier_map, command)
-        case Rebalanced():
+        case commands.Rebalanced():
             return replication.rebalanced(tier_map, command)
-        case HandedOver():
+        case commands.HandedOver():
             return replication.handed_over(tier_map, command)
-        case ReplicaOutOfSync():
+        case commands.ReplicaOutOfSync():
             return replication.replica_out_of_sync(tier_map, command)
-        case ReplicaInSync():
+        case commands.ReplicaInSync():
             return replication.replica_in_sync(tier_map, command)
-        case Visit():
+        case commands.Visit():
             return replication.visit(tier_map, command)
-        case UseLedgers():
+        case commands.UseLedgers():
             return disks.use_ledgers(tier_map)
-        case VoidLedger():
+        case commands.VoidLedger():
             return disks.void_ledger(tier_map, command)
-        case ValuesLost():
+        case commands.ValuesLost():
             return done(tier_map)
-        case LastCopies():
+        case commands.LastCopies():
             return disks.last_copies(tier_map, command)
-        case LimitNamespace():
+        case commands.LimitNamespace():
             return quotas.limit_namespace(tier_map, command)
-        case Barrier():
+        case commands.Barrier():
             return Verdict(OutcomeCode.DONE, "applied")
         case _:
             assert_never(command)
@@ -210,7 +171,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     Returns:
         The new map, or ``before`` if the verdict changes nothing.
     """
-    is_news = isinstance(command, ValuesLost)  # events are found by their versions
+    is_news = isinstance(command, commands.ValuesLost)  # events are found by their versions
     if verdict.after is None or (verdict.after == before and not is_news):
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
