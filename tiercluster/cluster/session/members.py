@@ -620,7 +620,9 @@ class Members:
         if all(sub.restarts <= MAX_RESTARTS and sub.tries <= MAX_SLOW_TRIES for sub in subcalls):
             times += [link.pulse.progress_at for link in ready]
         if attempt.operation.patience is Patience.COSTLY:
-            times += [min(link.pulse.heard_at, attempt.told_at + MAX_STARVED_S) for link in ready]
+            # A node that is short of CPU time also answers the greeting on a new connection late.
+            heard = (link.pulse.heard_at for link in needed if link is not None and link.epoch)
+            times += [min(at, attempt.told_at + MAX_STARVED_S) for at in heard]
         for number, at in (link.pulse.served for link in ready):
             if number <= attempt.number:  # the queue in front of this call has become shorter
                 times.append(at)

@@ -229,6 +229,19 @@ def test_a_costly_call_reaches_a_node_that_reads_each_request_late(is_write: boo
     assert call.error is not None
 
 
+def test_a_costly_call_waits_for_a_node_that_is_late_with_its_greeting() -> None:
+    world = World()
+    world.link.is_ready = False
+    read = GetOp((b"\0k",))
+    read.patience = Patience.COSTLY
+    call = world.begin(read)
+    starve(world, MAX_STARVED_S)
+    assert (call.error, world.asked) == (None, [])
+    world.link.is_ready = True
+    starve(world, 1.0)
+    assert world.asked
+
+
 def test_heartbeats_count_again_after_each_sign_of_life() -> None:
     world = World()
     read = GetOp((b"\0k",))
