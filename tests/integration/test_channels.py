@@ -126,6 +126,33 @@ def test_the_bytes_go_around_the_shard(site: Site, cache: Client) -> None:
     assert site.moved(before, 3 * len(value)) == (3 * len(value), 0)
 
 
+@pytest.mark.linux
+@pytest.mark.parametrize("late", ["its answers", "one channel"])
+def test_they_also_go_around_a_near_shard_that_is_late(
+    site: Site, cache: Client, late: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_or_time_out(*arguments: Any) -> Channel:
+        if timeouts:
+            raise NotOpened from timeouts.pop()
+        return connect(*arguments)
+
+    def are_near() -> bool:
+        cache.get_many(map(str, range(100)))
+        return all(link.path.is_near for link in links)
+
+    links = [link for session in cache._store._sessions() for link in session.members]  # noqa: SLF001
+    wait_until(are_near, "the direct connections are open")
+    timeouts = [TimeoutError()] if late == "one channel" else []
+    monkeypatch.setattr(transfer, "connect", connect_or_time_out)
+    if late == "its answers":
+        monkeypatch.setattr(round_trip, "LAN_S", 0.0)
+        for link in links:
+            link.measure(0.2)
+    before = site.counters()
+    assert cache.get("k") == site.value
+    assert site.moved(before, len(site.value)) == (len(site.value), 0)
+
+
 @pytest.mark.parametrize("event", ["nothing", "a reset", "silence", "a fork"])
 def test_a_channel_is_used_again_unless_it_was_lost(
     site: Site, cache: Client, event: str, monkeypatch: pytest.MonkeyPatch

@@ -240,9 +240,10 @@ class ClusterStore(Store):
         return is_for_disk and not self._is_far()  # a file takes more round trips
 
     def _is_far(self) -> bool:
-        """Return whether no member has ever answered quickly, as a near one does unless busy."""
+        """Return whether no member is known to be near, and none has ever answered quickly."""
         links = [link for session in self._sessions() for link in [*session.members.links.values()]]
-        return min(filter(None, [link.round_trip.least_s for link in links]), default=0) > FAR_S
+        least_s = min(filter(None, [link.round_trip.least_s for link in links]), default=0)
+        return least_s > FAR_S and not any(link.path.is_near for link in links)
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
         return store(self._hasty_access if value.may_be_entry else self.access, key, value, commit)
@@ -255,7 +256,7 @@ class ClusterStore(Store):
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
             download.avoid_owner()  # it would have sent the value if it could
         if self._disk_cache is None:
-            self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.slack_s else INLINED_PIECES)
+            self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.is_far else INLINED_PIECES)
             return download
         from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it
 

@@ -46,10 +46,17 @@ class Path(NamedTuple):
     Attributes:
         endpoint: The IP address and port at which the member answered; empty behind a proxy.
         slack_s: The extra time to allow for the link's latency; see `RoundTrip`.
+        is_near: TCP has the round trip of a LAN, and the member's direct port answers.
     """
 
     endpoint: str = ""
     slack_s: float = 0.0
+    is_near: bool = False
+
+    @property
+    def is_far(self) -> bool:
+        """Whether answers are slow, and the cause may be distance instead of a busy machine."""
+        return self.slack_s > 0 and not self.is_near
 
 
 NEAR: Final = Path()

@@ -15,8 +15,8 @@ from struct import Struct
 from typing import NamedTuple
 
 # Linux's struct tcp_info: the ms since data was sent, data came, and an ACK came; the bytes
-# received.
-_TCP_INFO = 11, Struct("=44xI4xII68xQ")
+# received; the shortest round trip in microseconds.
+_TCP_INFO = 11, Struct("=44xI4xII68xQ12xI")
 _TCP_CONNECTION_INFO = 0x106, Struct("=88xQ")  # of macOS: tcpi_rxbytes
 _SIO_TCP_INFO = 0xD800_0027, Struct("=56xQ24x")  # of Windows: BytesIn of TCP_INFO_v0
 
@@ -28,11 +28,13 @@ class Traffic(NamedTuple):
         received_bytes: The total that has arrived.
         silent_s: The time since data last arrived.
         stuck_s: The time since data was last sent or acknowledged, whichever is longer ago.
+        round_trip_s: The shortest time in which the other kernel has acknowledged data.
     """
 
     received_bytes: int = 0
     silent_s: float = 0.0
     stuck_s: float = float("inf")
+    round_trip_s: float = float("inf")
 
 
 def traffic_of(descriptor: int) -> Traffic:
@@ -44,11 +46,13 @@ def traffic_of(descriptor: int) -> Traffic:
     size = ctypes.c_uint32(layout.size)
     if _libc().getsockopt(descriptor, socket.IPPROTO_TCP, option, info, ctypes.byref(size)):
         return Traffic()
-    *ages_ms, received_bytes = layout.unpack(info.raw)
-    if not ages_ms or not received_bytes:
-        return Traffic(received_bytes)
-    sent_ms, received_ms, acknowledged_ms = ages_ms
-    return Traffic(received_bytes, received_ms / 1000, max(sent_ms, acknowledged_ms) / 1000)
+    match layout.unpack(info.raw):
+        case sent_ms, received_ms, acknowledged_ms, received_bytes, trip_us if received_bytes:
+            stuck_s = max(sent_ms, acknowledged_ms) / 1000
+            return Traffic(received_bytes, received_ms / 1000, stuck_s, trip_us / 1e6)
+        case (received_bytes,):
+            return Traffic(received_bytes)
+    return Traffic()
 
 
 if sys.platform == "win32":

@@ -89,14 +89,23 @@ def test_text_that_compresses_well_stays_an_entry(node: Nodes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("trips_s", "is_file"),
-    [([[0.02]], False), ([[0.1], [0.001], [0.001]], True), ([[0.001, *[0.2] * 30]], True)],
-    ids=["far", "one node has paused", "near but busy"],
+    ("trips_s", "path", "is_file"),
+    [
+        ([[0.02]], Path(), False),
+        ([[0.1], [0.001], [0.001]], Path(), True),
+        ([[0.001, *[0.2] * 30]], Path(), True),
+        ([[0.2]], Path(is_near=True), True),
+    ],
+    ids=["far", "one node has paused", "near but busy", "near but busy from the start"],
 )
 def test_a_far_client_writes_entries(
-    node: Nodes, monkeypatch: pytest.MonkeyPatch, trips_s: list[list[float]], is_file: bool
+    node: Nodes,
+    monkeypatch: pytest.MonkeyPatch,
+    trips_s: list[list[float]],
+    path: Path,
+    is_file: bool,
 ) -> None:
-    links = {at: SimpleNamespace(round_trip=RoundTrip()) for at in range(len(trips_s))}
+    links = {at: SimpleNamespace(round_trip=RoundTrip(), path=path) for at in range(len(trips_s))}
     for at, link in links.items():
         for seconds in trips_s[at]:
             link.round_trip.measure(seconds)
@@ -150,10 +159,12 @@ def test_a_medium_value_does_not_wait_for_the_uploads_of_huge_values(node: Nodes
     assert not isinstance(next(node.api.set("k", MEDIUM, None, cost=60)), Pause)
 
 
-@pytest.mark.parametrize(("slack_s", "pieces"), [(0.0, 4), (0.1, 8)])
+@pytest.mark.parametrize(
+    ("path", "pieces"), [(Path(), 4), (Path("", 0.1), 8), (Path("", 0.1, is_near=True), 4)]
+)
 def test_a_far_reader_asks_for_larger_files_with_its_answers(
-    node: Nodes, monkeypatch: pytest.MonkeyPatch, slack_s: float, pieces: int
+    node: Nodes, monkeypatch: pytest.MonkeyPatch, path: Path, pieces: int
 ) -> None:
-    monkeypatch.setattr(GetOp, "path", Path("", slack_s))
+    monkeypatch.setattr(GetOp, "path", path)
     assert is_set_as_file(node, value(1))
     assert node.api.store.inline_bytes == pieces * PIECE

@@ -186,13 +186,17 @@ class Download:
         If the bytes will come over a dedicated TCP connection, a job that receives them is appended
         to ``jobs``. Otherwise the reply brings the next bytes, which are copied into ``wanted``.
         """
-        is_far = self._transfer.is_far(node)
+        path = self._transfer.path_to(node)
         via = self._transfer.via(node)
-        if is_far and len(self.manifest.numbers) == 1:
+        # Slow answers alone must not decide this, or an overload would feed itself:
+        # 1. Many readers make a node answer slowly.
+        # 2. They take it for distant, and have its serving thread relay their values.
+        # 3. That thread falls further behind, until the node loses its lease.
+        if path.is_far and len(self.manifest.numbers) == 1:
             via = Via.RELAY  # a new channel would take a dozen round trips to get up to speed
         size_bytes = len(wanted.into)
         if via is Via.RELAY:
-            size_bytes = min(size_bytes, bytes_of(RELAYED_PIECES if is_far else 1))
+            size_bytes = min(size_bytes, bytes_of(RELAYED_PIECES if path.slack_s else 1))
         fields = MovePart(wanted.part.pack(), wanted.start, wanted.start + size_bytes, via)
         answer, body = yield from self._transfer.move(node, fields)
         if answer.state == PartState.READY and via is Via.CHANNEL:

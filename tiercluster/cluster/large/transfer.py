@@ -363,9 +363,9 @@ class Transfer:
         is_relayed = self._access.is_proxied or self._access.detours.is_needed(node, monotonic())
         return Via.RELAY if is_relayed else Via.CHANNEL
 
-    def is_far(self, node: str) -> bool:
-        """Return whether the member's answers so far show a longer round trip than on a LAN."""
-        return self._paths.get(node, NEAR).slack_s > 0
+    def path_to(self, node: str) -> Path:
+        """Return the path by which the member has last answered this transfer."""
+        return self._paths.get(node, NEAR)
 
     @property
     def relayed_bytes(self) -> int:
@@ -452,6 +452,11 @@ class Transfer:
     def _note_outcome(self, job: Job, now: float) -> None:
         if not isinstance(job.error, OSError | None):
             raise job.error
+        if job.error and job.reused is None and isinstance(job.error.__cause__, TimeoutError):
+            # If the port answers our requests, a first timeout points to a busy member rather
+            # than to a firewall. A detour would add to that member's work.
+            is_busy = self.path_to(job.node).is_near and not self.has_failed(job.node)
+            job.error = job.error.__cause__ if is_busy else job.error
         was_opened = not isinstance(job.error, NotOpened)
         if job.reused is None:
             later_s = DETOUR_SLACKS * job.timeouts.slack_s

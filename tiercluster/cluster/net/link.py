@@ -332,8 +332,10 @@ class Link:
 
     def _update_path(self) -> None:
         endpoint = "" if self.forwarder else self.endpoint
-        if self.path != (endpoint, self.round_trip.slack_s):
-            self.path = Path(endpoint, self.round_trip.slack_s)
+        # The near end of a tunnel has a short round trip too, but no direct port.
+        is_near = self.pulse.is_near and self.direct is not None and self.direct.is_ready
+        if self.path != (endpoint, self.round_trip.slack_s, is_near):
+            self.path = Path(endpoint, self.round_trip.slack_s, is_near)
 
     def measure(self, seconds: float) -> None:
         """Update the round-trip estimate with the duration of a small request."""

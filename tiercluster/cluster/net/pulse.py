@@ -68,6 +68,7 @@ class Pulse:
         loaded_at: When a long message last made progress or was sent.
         served: The number of the call that was last answered over a slow link, and when.
         read_bytes: The size of the messages read since the last `look`. The link adds to it.
+        is_near: TCP's own round trip is that of a LAN, so the network explains no slow answer.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class Pulse:
         self.shaken_at = self.progress_at = self.loaded_at = -math.inf
         self.served = 0, -math.inf
         self.read_bytes = 0
+        self.is_near = False
         self._descriptor = -1
         self._handshakes = 0
         self._may_redial = True
@@ -103,6 +105,7 @@ class Pulse:
     def opened(self, now: float) -> None:
         if self.phase is Phase.SHAKING:
             self.phase = Phase.OPEN
+            self.is_near = self._traffic(self._descriptor).round_trip_s < NEAR_S
             self._step(now, now)
             if not self._round_trip.smoothed_s and now < self._looked_at + UNWATCHED_S:
                 self._round_trip.measure(NEAR_S)  # so that a slow first answer counts as a pause

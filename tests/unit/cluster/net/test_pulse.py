@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from math import inf
 
 import pytest
 
@@ -56,6 +57,15 @@ def test_heartbeats_keep_a_connection_alive_but_are_no_progress() -> None:
     assert wire.pulse.progress_at < 0
     assert not wire.passes(SILENT_S - LOOK_S)
     assert wire.passes(3 * LOOK_S)
+
+
+@pytest.mark.parametrize(("tcp_s", "is_near"), [(0.0005, True), (0.04, False), (inf, False)])
+def test_only_the_round_trip_of_tcp_shows_that_a_slow_member_is_near(
+    tcp_s: float, is_near: bool
+) -> None:
+    wire = Wire()
+    wire.pulse = Pulse(wire.round_trip, Route(), lambda _: Traffic(300, round_trip_s=tcp_s))
+    assert wire.connect(0.3).pulse.is_near == is_near
 
 
 def test_a_far_member_may_be_silent_for_longer() -> None:
@@ -129,4 +139,5 @@ def test_the_kernel_counts_the_bytes_of_a_real_connection() -> None:
         far.sendall(bytes(1234))
         near.recv(1234, socket.MSG_WAITALL)
         assert traffic_of(near.fileno()).received_bytes == 1234
+        assert 0 < traffic_of(near.fileno()).round_trip_s < 1
     assert traffic_of(-1) == Traffic()
