@@ -11,10 +11,11 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from types import CodeType
 from typing import Final, NamedTuple
 
-from .bytecode import ITEM, Access, Use, analyze, statements_of
+from .bytecode import ITEM, MAX_CODES, Access, Use, analyze, statements_of
 
 RECORDERS: Final = ("append", "appendleft", "extend", "add", "update", "clear")  # return nothing
 FILLERS: Final = (*RECORDERS, "setdefault")
@@ -28,6 +29,7 @@ class Write(NamedTuple):
     is_from_arguments: bool
 
 
+@lru_cache(MAX_CODES)
 def looks_first(code: CodeType, writer: CodeType) -> bool:
     """Return whether code reads something before ``writer``, which it is or calls, writes it."""
     if code is not writer and writer.co_name not in analyze(code).words:

@@ -280,6 +280,7 @@ def _write_at(
     return _Write.REMEMBER if rest == [ITEM] and is_read and not is_counted else _Write.CHANGE
 
 
+@lru_cache(MAX_CLASSES)
 def _is_fed(code: CodeType, name: str) -> bool:
     """Return whether a method writes a value to an attribute that is made from its arguments."""
     return Write(name, is_from_arguments=True) in writes_in(code)
