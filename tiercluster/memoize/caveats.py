@@ -19,6 +19,7 @@ from .catalog.reports import visible
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
 MIN_SUBJECT_CHARS: Final = 40  # a long subject is not shortened below this
+UNNOTICED: Final = "will not notice changes of {}"  # the caveats that ``depends_on`` answers
 
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)

@@ -38,7 +38,7 @@ from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, Metadata
+from tiercluster.values.serialization import Metadata
 
 from . import rows
 from .batch_arguments import BatchParameters, Given
@@ -104,15 +104,12 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
-    plain = Caching(
-        ttl=DEFAULT, key=None, cache_none=True, unless=None, stale_s=0.0, tags=(), lock=None
-    )
     split, shared = (checked_names(name, options.get(name, ())) for name in ("split", "shared"))
     batching = Batching(batch_size, progress, split, shared)
     if both := set(split) & set(shared):
         raise ValueError(f"{min(both)!r} cannot be both split and shared")
     others = {name: value for name, value in options.items() if name not in Batching._fields}
-    return replace(plain, batching=batching, **others)
+    return Caching(batching=batching, **others)
 
 
 def calls_of(
@@ -462,7 +459,7 @@ class BatchedCalls(CachedCalls):
 
     def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
         """Import what an earlier run of this batch has imported; True if that changes the keys."""
-        if not shared.awaited_modules:
+        if not (shared.awaited_modules and isinstance(self._keys.scheme, DefaultKeys)):
             return False
         noted = yield from self._catalog.imports(self._keys.scheme.imports_id(calls))
         return self._keys.scheme.with_imports(shared, noted).version != shared.version

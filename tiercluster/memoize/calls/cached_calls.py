@@ -30,7 +30,6 @@ from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import FunctionFailed, nothing, shielded, unshielded
-from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
@@ -72,7 +71,7 @@ from .explanations import Explainer
 from .former_homes import FormerHomes
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
-from .runs import CustomKeyRun, Run, completed, own_turn, run_of
+from .runs import CustomKeyRun, Run, completed, own_turn, run_of, with_imports
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -166,13 +165,13 @@ class Caching:
     Pickled cached functions refer to this class by name, so moving it breaks existing pickles.
     """
 
-    ttl: TTL | Default
-    key: KeyMaker
-    cache_none: bool
-    unless: Callable[[Any], bool] | None
-    stale_s: Duration
-    tags: Sequence[str]
-    lock: bool | Duration | None
+    ttl: TTL | Default = DEFAULT
+    key: KeyMaker = None
+    cache_none: bool = True
+    unless: Callable[[Any], bool] | None = None
+    stale_s: Duration = 0.0
+    tags: Sequence[str] = ()
+    lock: bool | Duration | None = None
     version: Version = None
     persist: bool | None = None
     ignore: Sequence[str] = ()
@@ -301,7 +300,7 @@ class CachedCalls:
 
     def _invalidate_former(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[bool]:
         was_there = False
-        for former in (yield from self._at(self._homes.before_invalidation())):
+        for former in (yield from self._at(self._api.or_miss(self._homes.revoke_others(), []))):
             was_there |= yield from former.invalidate(tuple(args), dict(kwargs))
         return was_there
 
@@ -490,7 +489,7 @@ class CachedCalls:
         return found
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
-        return _with_imports(self._keys, self._catalog, call)
+        return with_imports(self._keys, self._catalog, call)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
         """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
@@ -798,7 +797,7 @@ class CallLoader:
             return False
         try:
             call = yield from completed(keys, keys.scheme.call(old.args, old.kwargs))
-            call = yield from _with_imports(keys, self._catalog, call)
+            call = yield from with_imports(keys, self._catalog, call)
         except (NoValidator, SerializationError):
             return False
         call = keys.scheme.in_variant(call, old.variant)
@@ -873,11 +872,3 @@ def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
     if not decorated.caching.allows(value):
         return "unless= or cache_none= has left its result out"
     return ""
-
-
-def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
-    """Import the modules that an earlier run of this call imported, and return the new call."""
-    if not call.awaited_modules:
-        return call
-    noted = yield from catalog.imports(keys.scheme.imports_id([call]))
-    return (yield from completed(keys, keys.scheme.with_imports(call, noted)))

@@ -69,10 +69,6 @@ class FormerHomes:
         """Return the homes that this copy may use, without writing anything."""
         return self._owned((yield from self._entries())) if self._has_project else []
 
-    def before_invalidation(self) -> Procedure[list[Home]]:
-        """Do `revoke_others`, and handle a failure as the client's ``on_error`` says."""
-        return self._api.or_miss(self.revoke_others(), [])
-
     def revoke_others(self) -> Procedure[list[Home]]:
         """Delete the permits of other copies. Return the homes that the caller must invalidate."""
         if not self._has_project:

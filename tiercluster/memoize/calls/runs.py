@@ -278,3 +278,11 @@ def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     if not call.key:
         yield FileWork(partial(keys.scheme.complete, call))
     return call
+
+
+def with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
+    """Import the modules that an earlier run of this call imported, and return the new call."""
+    if not (call.awaited_modules and isinstance(keys.scheme, DefaultKeys)):
+        return call
+    noted = yield from catalog.imports(keys.scheme.imports_id([call]))
+    return (yield from completed(keys, keys.scheme.with_imports(call, noted)))

@@ -207,8 +207,7 @@ def checkout_of(function: Any) -> str:
 
     The result is empty for a function of a script, whose `Home` has that directory.
     """
-    known = _globals_of(function)
-    return "" if module_name(known) == SCRIPT else checkout_with(known)
+    return "" if script_of(function) else checkout_with(_globals_of(function))
 
 
 def checkout_with(known: Mapping[str, Any]) -> str:

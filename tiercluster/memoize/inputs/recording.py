@@ -171,8 +171,10 @@ class Recording:
             if not self._names.is_in_code(file.name):
                 for name in _names_of_file(file):
                     by_name[name].add(path)
-        names = map(_names_of_item, items if by_name else ())
-        owned = [{path for name in own for path in by_name[name]} for own in names]
+        names = map(strings_in, items if by_name else ())
+        owned = [
+            {path for name in own for path in by_name[os_path.basename(name)]} for own in names
+        ]
         if not (owned and all(owned)):
             return [sorted(self._files)] * len(items)
         named = set[str]().union(*owned)
@@ -379,11 +381,6 @@ def _paths_in(path: str) -> list[str]:
                 words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
             return list(filterfalse(is_remote, file_names_in(words)))[:MAX_SEARCHED]
     return []
-
-
-def _names_of_item(item: Any) -> list[str]:
-    """Return the names by which one item of a batch may refer to its files."""
-    return [os_path.basename(text) for text in strings_in(item)]
 
 
 def _names_of_file(file: File) -> set[str]:

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType
@@ -345,19 +345,15 @@ def watches_of_file(name: str) -> Iterator[Watch]:
 
     If a function ignores the file, so do its callers.
     """
-    watches = _watches()
-    return _watches_of(os_path.abspath(name), watches) if watches else iter(())
+    return _watches_of(os_path.abspath(name)) if is_watched() else iter(())
 
 
 def watches_of_variable(name: str) -> Iterator[Watch]:
-    return _watches_of(f"env:{name}", _watches())
+    return _watches_of(f"env:{name}")
 
 
-def _watches_of(thing: str, watches: Sequence[Watch]) -> Iterator[Watch]:
-    for watch in watches:
-        if watch.leaves_out(thing):
-            return
-        yield watch
+def _watches_of(thing: str) -> Iterator[Watch]:
+    return takewhile(lambda watch: not watch.leaves_out(thing), _watches())
 
 
 def note_files(names: Sequence[str]) -> None:

@@ -19,6 +19,7 @@ from copy import copy
 from functools import partial
 from importlib import import_module
 from inspect import Parameter
+from operator import attrgetter
 from pathlib import PurePath
 from types import MappingProxyType
 from typing import Any, Final
@@ -28,7 +29,7 @@ from tiercluster.common.clock import cpu_time, monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
-from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.caveats import UNNOTICED, Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     checkout_of,
@@ -65,7 +66,6 @@ from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
     SOURCE,
-    UNNOTICED,
     UNSEEN_FIELDS,
     Reach,
     Tracking,
@@ -397,7 +397,7 @@ class DefaultKeys:
         """
         code = getattr(innermost(self.function), "__code__", None)
         packages = {path for reach in call.reaches for path in reach.directories}
-        written = {text for reach in call.reaches for text in reach.strings}
+        written = set[str]().union(*map(attrgetter("strings"), call.reaches))
         for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
             packages.update(directories_of(package))
         written.update(
@@ -407,8 +407,8 @@ class DefaultKeys:
         given = {text for value in values for text in strings_in(value)}
         return Names(
             codes=[function.__code__ for reach in call.reaches for function in reach.functions],
-            libraries={word for reach in call.reaches for word in reach.spoken},
-            words={word for reach in call.reaches for word in reach.words},
+            libraries=set().union(*map(attrgetter("spoken"), call.reaches)),
+            words=set().union(*map(attrgetter("words"), call.reaches)),
             written=written,
             own_code=code,
             arguments={argument.name: argument.value for argument in call.arguments},
@@ -416,9 +416,9 @@ class DefaultKeys:
             reached=[getter() for reach in call.reaches for getter in reach.getters],
             given=given,
             given_paths=call.paths,
-            held_paths={path for reach in call.reaches for path in reach.paths},
+            held_paths=set().union(*map(attrgetter("paths"), call.reaches)),
             packages=packages,
-            held={pair for reach in call.reaches for pair in reach.held},
+            held=set().union(*map(attrgetter("held"), call.reaches)),
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:

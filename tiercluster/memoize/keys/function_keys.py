@@ -258,12 +258,6 @@ class CustomKeys:
     def in_variant(self, call: Call, variant: int) -> Call:
         return call
 
-    def imports_id(self, calls: Sequence[Call]) -> str:
-        return ""
-
-    def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
-        return call
-
     def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         return Call(args, kwargs)
 

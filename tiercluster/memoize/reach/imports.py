@@ -33,7 +33,7 @@ from typing import Any, Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
 from tiercluster.memoize.code.libraries import content_of
 from tiercluster.memoize.code.origins import (
@@ -257,9 +257,7 @@ class _Ahead:
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             failure = f"{statement.module or '.'}: {error!r}"
-            self.warnings.append(
-                Caveat("will not notice changes of {}", failure, "Mend that import")
-            )
+            self.warnings.append(Caveat(UNNOTICED, failure, "Mend that import"))
             return None
         module = sys.modules.get(name if statement.is_from else package)
         return _reached(module, statement.path, is_wanted)

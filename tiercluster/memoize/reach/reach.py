@@ -26,7 +26,7 @@ from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, get_args
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import (
     Access,
     Code,
@@ -130,8 +130,7 @@ INTROSPECTED: Final = {
     "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
     "__subclasses__": (),
 }
-UNNOTICED: Final = "will not notice changes of {}"  # the caveats that ``depends_on`` answers
-UNSEEN_FIELDS: Final = "will not notice changes of the fields of its {} classes"  # and ``version``
+UNSEEN_FIELDS: Final = "will not notice changes of the fields of its {} classes"  # see `unanswered`
 SOURCE: Final = "source of the package {}"  # the label of a large package's files
 _LIST_IT = "List that in depends_on="
 _ROOT = "the callable"
@@ -669,7 +668,7 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
     except TooLarge as error:
         return _derive(origin._replace(large=error.large, spent=walk.budget.total), reverted)
     reach.work = walk.budget.total
-    merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
+    merged = _merged_symbols(origin, reverted) if len(walk.scripts) > 1 else None
     reach.counted = merged or reach.symbols
     reach.digest = digest_of(sorted(reach.counted.items()))
     return reach
@@ -749,7 +748,7 @@ class _Walk:
         self._sources: dict[str, Sources] = {}
         self._found.summarized.update(origin.beside.summarized if origin.beside else ())
         self._texts: list[_Texts] = []
-        self._scripts = set[int]()  # the ids of the script's globals, and of their copies
+        self.scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._rules: list[HashBy] = []  # see `_rules_number`
         self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
         self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []  # see `_if_read`
@@ -779,10 +778,6 @@ class _Walk:
             self._found.widened_guards = self._guards.between(start, self._guards.position())
         self._values.clear()  # the walk refers to itself, and would keep them alive
         return self._found
-
-    @property
-    def has_met_copies(self) -> bool:
-        return len(self._scripts) > 1
 
     def _walk(self) -> None:
         while self._queue:
@@ -1134,7 +1129,7 @@ class _Walk:
         name = f"{module_name(known)}.{use.name}"
         getter = partial(known.get, use.name, MISSING)
         if module_name(known) == SCRIPT:
-            self._scripts.add(id(known))
+            self.scripts.add(id(known))
         if use.name in ("__file__", "__package__") and (file := file_of(known)):
             self._found.directories.add(os_path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
