@@ -215,12 +215,10 @@ class BatchedCalls(CachedCalls):
                 hits[at] = hits[at] or (yield from former._explainer.hit_of(call))
         missing = [at for at, hit in enumerate(hits) if hit is None]
         if not missing:
-            return self._explainer.said_of_hits(
-                f"{len(calls)} of {len(calls)} items", filter(None, hits)
-            )
-        if (
-            yield from self._import_noted(shared, [calls[at] for at in missing[: self._batch_size]])
-        ):
+            count = f"{len(calls)} of {len(calls)} items"
+            return self._explainer.said_of_hits(count, filter(None, hits))
+        first_batch = [calls[at] for at in missing[: self._batch_size]]
+        if (yield from self._import_noted(shared, first_batch)):
             return (yield from self.explain(*given.whole()))
         first = yield from self._explainer.miss(calls[missing[0]])
         count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
@@ -362,9 +360,8 @@ class BatchedCalls(CachedCalls):
         A user who repeats a prompt for such a function wants several samples.
         """
         functions = (function for reach in call.reaches for function in reach.functions)
-        for name in sorted(
-            _CHANCE.intersection(name for function in functions for name in _global_names(function))
-        ):
+        used = {name for function in functions for name in _global_names(function)}
+        for name in sorted(_CHANCE & used):
             if not self.tracking.leaves_out(name):
                 what = "gives equal items one result, although it uses {}"
                 yield Caveat(what, name, "For several samples, pair each item with a number", name)

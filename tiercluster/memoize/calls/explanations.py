@@ -95,6 +95,7 @@ class Explainer:
 
         Call this before the result is written, so that it never seems to have expired too early.
         """
+        tokens = in_envelope(b"", RAW, Metadata(metadata.tokens)) if metadata.tokens else _NO_TOKENS
         return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
@@ -105,9 +106,7 @@ class Explainer:
             stored_at=time.time(),
             cost_s=metadata.cost_s,
             ttl_s=ttl_s,
-            tokens=in_envelope(b"", RAW, Metadata(metadata.tokens))
-            if metadata.tokens
-            else _NO_TOKENS,
+            tokens=tokens,
             inputs=shortened(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
@@ -151,9 +150,8 @@ class Explainer:
         for encoded_key, entry in (yield from self._entries(call)).items():
             if (yield from self._would_hit(call, encoded_key, entry)):
                 # The call itself must find this variant, too.
-                self._keys.scheme.has_outdated |= encoded_key != self._api.space.encode_key(
-                    call.key
-                )
+                own_key = self._api.space.encode_key(call.key)
+                self._keys.scheme.has_outdated |= encoded_key != own_key
                 trace = unpacked(entry.metadata.trace) or Trace()
                 changed = self._keys.advisories.changed(trace.advisories, call)
                 return Hit(self._api.space.text(encoded_key), changed)
@@ -173,9 +171,8 @@ class Explainer:
             entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
             return {encoded_key: entry} if entry else {}
         stored = yield from variants.survey(self._api, [encoded_key])
-        return {
-            key: stored[key].entry for key in sorted(stored, key=lambda key: -stored[key].version)
-        }
+        newest_first = sorted(stored, key=lambda key: -stored[key].version)
+        return {key: stored[key].entry for key in newest_first}
 
     def _fewest_changes(self, call: Call, entries: Iterable[Envelope]) -> Procedure[list[str]]:
         changes = []
@@ -380,9 +377,8 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
         return f"[{items}]" if kind is list else f"({items})"
     if kind in (list, tuple, dict, set, frozenset, bytes):
         return f"<{kind.__name__} of {len(value):,}>"
-    if module_of(kind).partition(".")[0] in LIBRARIES and isinstance(
-        shape := getattr(value, "shape", None), tuple
-    ):
+    is_of_library = module_of(kind).partition(".")[0] in LIBRARIES
+    if is_of_library and isinstance(shape := getattr(value, "shape", None), tuple):
         is_scalar = not shape and hasattr(value, "item")
         size = "x".join(map(str, shape))
         return _short(value.item(), (*hashed, kind)) if is_scalar else f"<{kind.__name__} {size}>"

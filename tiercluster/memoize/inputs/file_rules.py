@@ -158,9 +158,8 @@ class FileRules:
 
     def _add_looked_for(self) -> None:
         examined = sorted(self._watch.lookups["examined"])  # as before a native read
-        self._add_group(
-            None, [name for name in examined if self._is_at_hand(name) or is_remote(name)]
-        )
+        near = [name for name in examined if self._is_at_hand(name) or is_remote(name)]
+        self._add_group(None, near)
         listed = set(map(self._watch.absolute, self.listed_names()))
         for name in sorted(self._watch.lookups["present"]):
             if self._watch.absolute(name) not in listed and os_path.exists(self.path_of(name)):

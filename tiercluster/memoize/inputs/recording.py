@@ -171,10 +171,8 @@ class Recording:
             if not self._names.is_in_code(file.name):
                 for name in _names_of_file(file):
                     by_name[name].add(path)
-        names = map(strings_in, items if by_name else ())
-        owned = [
-            {path for name in own for path in by_name[os_path.basename(name)]} for own in names
-        ]
+        names = (map(os_path.basename, strings_in(item)) for item in items if by_name)
+        owned = [{path for name in own for path in by_name[name]} for own in names]
         if not (owned and all(owned)):
             return [sorted(self._files)] * len(items)
         named = set[str]().union(*owned)
@@ -194,13 +192,11 @@ class Recording:
     def _caveats(self) -> Iterator[Caveat]:
         limit = f"more than {files.MAX_FILES:,} files"
         for name in sorted(self._rules.too_large):
-            yield Caveat(
-                f"will not notice all changes in {{}}, which has {limit}", name, _LIST_A_MARKER
-            )
+            what = f"will not notice all changes in {{}}, which has {limit}"
+            yield Caveat(what, name, _LIST_A_MARKER)
         if self._watch.is_incomplete and not self._rules.too_large:
-            yield Caveat(
-                f"uses {limit}, and will not notice changes of the rest", "", _LIST_A_MARKER
-            )
+            what = f"uses {limit}, and will not notice changes of the rest"
+            yield Caveat(what, remedy=_LIST_A_MARKER)
         for name in islice(self._named_in_files(), 1):
             what = "will not notice changes of {}, whose name it gets from another file"
             yield Caveat(what, name, "If it reads that file, list it in depends_on=")
@@ -247,10 +243,8 @@ class Recording:
 
     def _inputs_of_file(self, path: str) -> list[Input]:
         file = self._files[path]
-        name = self._absolute(file.name)
-        return list(
-            self._located(file.kind, file.name, file.pattern, self._states[name], file.also)
-        )
+        state = self._states[self._absolute(file.name)]
+        return list(self._located(file.kind, file.name, file.pattern, state, file.also))
 
     def _other_inputs(self) -> Iterator[Input]:
         for link in self._resolved_links():
@@ -264,9 +258,8 @@ class Recording:
             # The run may have set the variable itself, as `load_dotenv` does.
             values = (value, self._watch.replaced.get(name, value))
             if not is_secret(name, value):
-                yield _input(
-                    Kind.VARIABLE, Root.NONE, name, "", map(environment.value_digest, values)
-                )
+                states = map(environment.value_digest, values)
+                yield _input(Kind.VARIABLE, Root.NONE, name, "", states)
         if self._watch.copied is not None:
             now = self._surroundings.settings()
             earlier = now | {name: old for name, old in self._watch.replaced.items() if name in now}

@@ -184,9 +184,8 @@ class Watch:
             self.read[path] = known._replace(reader=max(reader, known.reader))
         elif self._has_room(len(self.read)):
             self.written.pop(path, None)
-            self.read[path] = Read(
-                self._from_start(name), files.status_of(path), reader, is_database
-            )
+            status = files.status_of(path)
+            self.read[path] = Read(self._from_start(name), status, reader, is_database)
 
     def note_write(self, name: str, writer: Reader, *, is_append: bool = False) -> None:
         path = os_path.realpath(name)

@@ -400,9 +400,8 @@ class DefaultKeys:
         written = set[str]().union(*map(attrgetter("strings"), call.reaches))
         for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
             packages.update(directories_of(package))
-        written.update(
-            path for path in call.absent if "*" in path or path[:1] == "~"
-        )  # readers expand
+        # Readers expand these.
+        written.update(path for path in call.absent if "*" in path or path[:1] == "~")
         values = (*others, *(argument.value for argument in call.arguments))
         given = {text for value in values for text in strings_in(value)}
         return Names(
@@ -700,9 +699,8 @@ class DefaultKeys:
             if found.refusal and reach is not None:
                 raise self._refusal(argument, found.refusal)
             if argument.value is None and argument.name in self._seeds and reach is not None:
-                self._caveats.add(
-                    Caveat(_UNSEEDED, repr(argument.name), "Pass a number", argument.name)
-                )
+                caveat = Caveat(_UNSEEDED, repr(argument.name), "Pass a number", argument.name)
+                self._caveats.add(caveat)
             inputs[f"argument {argument.name}"] = found.digest
             if type(argument.value) not in LEAVES:
                 hashed.append((argument, found))

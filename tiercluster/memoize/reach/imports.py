@@ -181,12 +181,9 @@ def may_prepare(function: FunctionType) -> bool:
     code = analyze(function.__code__)
     variables = closure_of(function)
     for statement in code.imports:
-        module = sys.modules.get(
-            statement.module if statement.is_from else statement.module.partition(".")[0]
-        )
-        variables[statement.variable] = globals_in(module).get(
-            "".join(statement.path), _SOME_MODULE
-        )
+        name = statement.module if statement.is_from else statement.module.partition(".")[0]
+        known = globals_in(sys.modules.get(name))
+        variables[statement.variable] = known.get("".join(statement.path), _SOME_MODULE)
     return any(
         _prepares((function.__globals__ if use.is_global else variables).get(use.name), use)
         for use in code.uses
@@ -250,9 +247,8 @@ class _Ahead:
         try:
             name = absolute_name(statement, known)
             package = name.partition(".")[0]
-            is_wanted = is_certain and not self._leaves_out(
-                f"{name}.{statement.variable}", statement.variable
-            )
+            qualified = f"{name}.{statement.variable}"
+            is_wanted = is_certain and not self._leaves_out(qualified, statement.variable)
             if is_wanted and is_users_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything

@@ -620,10 +620,8 @@ class Reach:
         """Remember a change that the code has made, and whether it has only loaded so far."""
         own = filter(self._is_own, self.changes)
         earlier = next((change for change in own if change.before.place == before.place), None)
-        if (
-            earlier and earlier.digest == after.fingerprint.digest
-        ):  # this run has added nothing to it
-            return
+        if earlier and earlier.digest == after.fingerprint.digest:
+            return  # this run has added nothing to it
         loads = loads_between(before.place[1], before.contents, after.contents, self.functions)
         if earlier and loads:
             by_name = {load.name: load for load in (*loads, *earlier.loads)}
@@ -820,9 +818,8 @@ class _Walk:
         waiting, self._doubtful = self._doubtful, []
         for name, is_number, add in waiting:
             # The code that reads an argument is not in that argument's reach.
-            is_read = name in self._found.mentioned or (
-                self._origin.is_argument and not name.endswith("_")
-            )
+            may_be_read = self._origin.is_argument and not name.endswith("_")
+            is_read = may_be_read or name in self._found.mentioned
             if is_read or (is_number and name not in self._incremented):
                 add()
             else:
@@ -1004,9 +1001,8 @@ class _Walk:
         if (constant := reading.constant_for(value)) and not constant.variables:
             self._guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
         elif reading.is_volatile:
-            self._guards.expect(
-                partial(_has_digest, partial(Rereading, *how), getter, digest), value=True
-            )
+            is_same = partial(_has_digest, partial(Rereading, *how), getter, digest)
+            self._guards.expect(is_same, value=True)
         elif reading.has_constant:
             select = selection.again if selection else None
             renew = partial(_new_guards, partial(Reading, *how), getter, select, digest)
@@ -1080,11 +1076,8 @@ class _Walk:
                 warning = Caveat(UNNOTICED, f"the {inner_label}", _LIST_IT, use.name)
                 self._found.warnings.append(warning)
         is_log = use.access is Access.LOG
-        if (
-            use.joined
-            and not is_log
-            and issubclass(type(base := static_attribute(value, use.path)), Path)
-        ):
+        base: Any = static_attribute(value, use.path) if use.joined and not is_log else MISSING
+        if issubclass(type(base), Path):
             self._found.paths.add(os_path.join(base, *use.joined))
         self._uses[label].add(use)
         if use.route and is_plain(value, use.route[0]):
@@ -1252,9 +1245,8 @@ class _Walk:
         self._found.mentioned |= code.mentioned
         self._found.words |= code.words
         self._found.strings |= code.strings
-        self._found.mentioned.update(
-            name for name, by in INTROSPECTED.items() if words.intersection(by)
-        )
+        introspected = (name for name, by in INTROSPECTED.items() if words.intersection(by))
+        self._found.mentioned.update(introspected)
         self._reads_frames |= reads_frames(code)
         self._note_writes(label, code)
         imports = *code.imports, *imports_in(self._note_texts(function, words, context))
@@ -1355,9 +1347,8 @@ class _Walk:
         for name in sorted(defaults.keys() - left_out):
             getter = partial(defaults.get, name)
             is_log = name in log_parameters(function)
-            self._variable(
-                function, name, f"default {name} of {label}", getter, context, is_log=is_log
-            )
+            inner_label = f"default {name} of {label}"
+            self._variable(function, name, inner_label, getter, context, is_log=is_log)
 
     def _attributes(self, label: str, function: Any, context: _Context) -> None:
         """Add those attributes of a function whose names the code reads anywhere.
@@ -1367,9 +1358,8 @@ class _Walk:
         self._guards.contents(held := self._guards.attribute(function, "__dict__"))
         for name in sorted({*held, *_attributes_set_by(function)} - context.tracking.untracked):
             getter = partial(held.get, name, MISSING)
-            add = partial(
-                self._variable, held, name, f"attribute {name} of {label}", getter, context
-            )
+            inner_label = f"attribute {name} of {label}"
+            add = partial(self._variable, held, name, inner_label, getter, context)
             if name == "__wrapped__" or not _is_dunder(name):
                 self._if_read(name, add)
 
@@ -1378,9 +1368,8 @@ class _Walk:
     ) -> Iterator[str | None]:
         """Follow the uses of a name that a function imports, without running the import."""
         uses = [use.behind(statement.path) for use in code.uses if use.name == statement.variable]
-        uses = uses or [
-            Use(statement.variable, is_global=False, path=statement.path)
-        ]  # other code uses it, or its effects
+        # Without a use here, other code uses the name, or the effects of the import.
+        uses = uses or [Use(statement.variable, is_global=False, path=statement.path)]
         try:
             name = absolute_name(statement, function.__globals__)
             package = name.partition(".")[0]

@@ -109,9 +109,8 @@ def _name_of(value: Any) -> str:
 def uses_in(texts: Iterable[str], words: Collection[str]) -> list[Use]:
     """Return the globals that strings may name, given the identifiers in the surrounding code."""
     spoken = [language for language in Language if language.is_spoken(words)]
-    return _uses(
-        {name for text in texts for language in spoken for name in language.names_in(text)}
-    )
+    names = {name for text in texts for language in spoken for name in language.names_in(text)}
+    return _uses(names)
 
 
 def _uses(names: Iterable[str]) -> list[Use]:
