@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import re
-from typing import NamedTuple
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
 
 import pytest
 
+from tests.harness.memory_node import Memory
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tests.harness.small_parts import small_parts
+from tiercluster import Client, constant
+from tiercluster.common.clock import monotonic
 from tiercluster.common.messages import abridged
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 
 from .programs import program
+from .timed import JUDGED, Machine, machine
+
+__all__ = ["machine"]
+pytestmark = pytest.mark.usefixtures("lenient")
 
 Log = pytest.LogCaptureFixture
+Patch = pytest.MonkeyPatch
 OPTION = re.compile(r"\b(\w+)=(?!=)|(constant)\(\)|(__cache_key__)")
+QUIET = "tiercluster.calls.api.QUIET_S"  # in which a client does not repeat a warning
 SESSION = """
 import time
 class Session:
@@ -58,6 +76,7 @@ class Case(NamedTuple):
     read: str
     advice: dict[str, str]  # the options of the decorator, or else code in place of ``above``
     argument: str = "0"
+    options: str = ""  # with which it gets the warning
 
 
 CASES = {
@@ -113,7 +132,32 @@ CASES = {
         "bool(pickle.loads(DATA))",
         {"depends_on": "depends_on=[C]"},
     ),
+    "an unwatched import": Case(
+        "import importlib",
+        "importlib.import_module('math').pi",
+        {"depends_on": f"watch=False, {OF_DATA}"},
+        options="watch=False",
+    ),
+    "a pool whose initializer is hidden": Case(
+        "import concurrent.futures\nP = concurrent.futures.Executor()",
+        "P.shutdown()",
+        {"depends_on": OF_DATA},
+    ),
+    "an inner function with a custom key": Case(
+        "@cache.cached(key='k')\ndef g(): return 1",
+        "g()",
+        {"key": "@cache.cached\ndef g(): return 1"},
+    ),
 }
+
+
+def advised(caplog: Log, about: str = "") -> set[str]:
+    """Return the options that the only warning names, and forget that warning."""
+    (warning,) = caplog.messages
+    caplog.clear()
+    assert about in warning
+    assert "It also" not in warning
+    return {"".join(found) for found in OPTION.findall(warning)}
 
 
 def warnings_of(project: Project, caplog: Log, source: str, argument: str) -> tuple[list[str], int]:
@@ -121,24 +165,224 @@ def warnings_of(project: Project, caplog: Log, source: str, argument: str) -> tu
     caplog.clear()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(caveats, "_logged", Recent(caveats.MAX_REMEMBERED))
+        patch.setattr(QUIET, 0.0)
         app = project.load(source, KIT)
         app.f(eval(argument, vars(app)))  # noqa: S307
     return caplog.messages, len(app.RUNS)
 
 
-@pytest.mark.usefixtures("lenient")
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", CASES)
 def test_each_option_that_a_warning_names_ends_it(project: Project, caplog: Log, name: str) -> None:
-    above, read, advice, argument = CASES[name]
-    (warning,), _ = warnings_of(project, caplog, program(above, f"return {read}"), argument)
-    assert "It also" not in warning
-    assert {"".join(found) for found in OPTION.findall(warning)} == advice.keys()
+    above, read, advice, argument, options = CASES[name]
+    warnings_of(project, caplog, program(above, f"return {read}", options), argument)
+    assert advised(caplog) == advice.keys()
     for change in advice.values():
         is_code = "\n" in change
         source = program(change if is_code else above, f"return {read}", "" if is_code else change)
         assert warnings_of(project, caplog, source, argument) == ([], 1)
         assert warnings_of(project, caplog, source, argument) == ([], 0)
+
+
+def assert_silent_hit(project: Project, caplog: Log, source: str, argument: str = "0") -> None:
+    assert warnings_of(project, caplog, source, argument)[0] == []
+    assert warnings_of(project, caplog, source, argument) == ([], 0)
+
+
+HIDDEN = "class H:\n def __init__(self): self.rows = iter([])\n"
+
+
+def test_hash_by_gives_a_closure_a_key(project: Project, caplog: Log) -> None:
+    source = program(f"{HIDDEN}def make(held): return lambda x: RUNS.append(held)", "pass")
+    warnings_of(project, caplog, f"{source}\nf = cache.cached(make(H()))", "0")
+    assert advised(caplog, "its variable 'held' has no key") == {"hash_by"}
+    assert_silent_hit(
+        project, caplog, f"{source}\nf = cache.cached(hash_by={{H: bool}})(make(H()))"
+    )
+
+
+def test_hash_by_replaces_a_constant_without_effect(project: Project, caplog: Log) -> None:
+    source = program(f"{CONSTANT}{HIDDEN}V = tiercluster.constant(H())", "pass")
+    warnings_of(project, caplog, source, "0")
+    assert advised(caplog, "Remove it") == {"hash_by"}
+    assert_silent_hit(project, caplog, program(f"{HIDDEN}V = H()", "V.rows", "hash_by={H: bool}"))
+
+
+# --- files ----------------------------------------------------------------------------------------
+
+
+class FileCase(NamedTuple):
+    """A function's body, its options before and after the advice, and a limit to lower."""
+
+    body: str
+    after: str
+    before: str = ""
+    limit: tuple[str, int] | None = None
+
+
+MARKER = "untracked=['data/'], depends_on=['stamp.txt']"
+READ_ALL = "[path.read_text() for path in pathlib.Path('data').iterdir()]"
+FILE_CASES = {
+    "all changes in data": FileCase(READ_ALL, MARKER, limit=("files.MAX_FILES", 9)),
+    "changes of the rest": FileCase(READ_ALL, MARKER, limit=("watching.MAX_WATCHED", 9)),
+    "too long to be stored": FileCase(READ_ALL, MARKER, limit=("traces.MAX_TRACE_BYTES", 200)),
+    "holds more than": FileCase(
+        "pass", "depends_on=['stamp.txt']", "depends_on=['data']", ("files.MAX_FILES", 9)
+    ),
+    "does not exist": FileCase("pass", "depends_on=['stamp.txt']", "depends_on=['stump.txt']"),
+    "from another file": FileCase(
+        "duckdb.sql(pathlib.Path('query.sql').read_text())", "depends_on=['data/1.csv']"
+    ),
+    "changed while it was running": FileCase(
+        "(path := pathlib.Path('stamp.txt')).write_text(path.read_text() + '1')",
+        "untracked=['stamp.txt']",
+    ),
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("about", FILE_CASES)
+def test_the_advice_about_files_ends_the_warning(
+    project: Project, caplog: Log, monkeypatch: Patch, tmp_path: Path, about: str
+) -> None:
+    body, after, before, limit = FILE_CASES[about]
+    (tmp_path / "work" / "data").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    for name in ("stamp.txt", *(f"data/{n}.csv" for n in range(20))):
+        Path(name).write_text(name)
+    Path("query.sql").write_text("select * from 'data/1.csv'")
+    if limit:
+        monkeypatch.setattr(f"tiercluster.memoize.inputs.{limit[0]}", limit[1])
+    warnings_of(project, caplog, program("import duckdb", body, before), "0")
+    assert advised(caplog, about) == set(re.findall(r"(\w+)=", after))
+    assert_silent_hit(project, caplog, program("import duckdb", body, after))
+
+
+# --- batches, libraries and secrets ---------------------------------------------------------------
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("option", ["split", "shared"])
+def test_either_option_ends_the_doubt_about_an_argument_of_a_batch(
+    project: Project, caplog: Log, option: str
+) -> None:
+    source = (
+        program("", "pass") + "\n@cache.batched({})\ndef g(xs, ys): return RUNS.extend(xs) or xs"
+    )
+    source += "\ndef f(x): return g([1, 2], [3, 4])"
+    warnings_of(project, caplog, source.format(""), "0")
+    assert advised(caplog, f"{option}=['ys']") == {"split", "shared"}
+    assert_silent_hit(project, caplog, source.format(f"{option}=['ys']"))
+
+
+def test_untracked_keeps_a_result_from_before_an_upgrade(project: Project, caplog: Log) -> None:
+    def runs_with(version: int, options: str = "") -> int:
+        files = {"scoring.py": "N = 1", f"scoring-{version}.dist-info/RECORD": "scoring.py,,\n"}
+        app = project.load(program("import scoring", "return scoring.N", options), files)
+        app.f()
+        return len(app.RUNS)
+
+    assert (runs_with(1), runs_with(2), advised(caplog, "package:NAME")) == (1, 0, {"untracked"})
+    assert (runs_with(3, "untracked=['package:scoring']"), caplog.messages) == (0, [])
+
+
+def test_untracked_keeps_a_result_of_an_older_secret(
+    project: Project, caplog: Log, monkeypatch: Patch
+) -> None:
+    body = "return bool(os.environ['SHOP_API_KEY'])"
+    for seed in (1, 2):
+        monkeypatch.setenv("SHOP_API_KEY", Random(seed).randbytes(20).hex())
+        warnings_of(project, caplog, program("", body), "0")
+    assert advised(caplog, "env:NAME") == {"untracked"}
+    source = program("", body, "untracked=['env:SHOP_API_KEY']")
+    assert warnings_of(project, caplog, source, "0") == ([], 0)
+
+
+def test_hmac_key_lets_a_pickle_be_stored(
+    served: ServedCluster, tmp_path: Path, caplog: Log
+) -> None:
+    source = program("class C: pass", "return C()")
+    with (
+        Client(served.address, timeout=WAIT_TIMEOUT_S) as client,
+        Project(tmp_path / "a", client) as project,
+    ):
+        warnings_of(project, caplog, source, "0")
+    assert advised(caplog) == {"hmac_key"}
+    with (
+        Client(served.address, timeout=WAIT_TIMEOUT_S, hmac_key=b"k" * 32) as client,
+        Project(tmp_path / "b", client) as project,
+    ):
+        assert_silent_hit(project, caplog, source)
+
+
+# --- timing ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("about", "name", "options"),
+    [
+        ("until a run is slow", "f", {}),
+        ("is slower with the cache", "f", {"ttl": 600}),
+        ("holds up the event loop", "slowly", {}),
+    ],
+)
+def test_constant_ends_a_warning_about_slow_checks(
+    machine: Machine,
+    cache: Client,
+    caplog: Log,
+    monkeypatch: Patch,
+    about: str,
+    name: str,
+    options: Any,
+) -> None:
+    def runs_of_process() -> int:
+        monkeypatch.setattr(caveats, "_logged", Recent(caveats.MAX_REMEMBERED))
+        f = cache.cached(untracked=["machine"], **options)(getattr(machine.app, name))
+        return machine.runs_in(2 * JUDGED, f if name == "f" else lambda x: asyncio.run(f(x)), 1)
+
+    machine.app.Table.__cache_key__ = eval("lambda _: machine.compute(0.03)", vars(machine.app))  # noqa: S307
+    runs_of_process()
+    assert advised(caplog, about) == {"constant"}
+    constant(machine.app.TABLE)
+    runs_of_process()
+    assert (runs_of_process(), caplog.messages) == (0, [])
+
+
+def test_disk_cache_ends_the_warning_about_a_slow_download(
+    machine: Machine, served: ServedCluster, tmp_path: Path, caplog: Log
+) -> None:
+    def runs_with(copies: Path | None) -> int:
+        with (
+            small_parts(10_000),
+            Client(served.address, timeout=WAIT_TIMEOUT_S, disk_cache=copies) as client,
+            Patch.context() as patch,
+        ):
+            patch.setattr(caveats, "_logged", Recent(caveats.MAX_REMEMBERED))
+            patch.setattr("tiercluster.calls.api.monotonic", itertools.count(monotonic()).__next__)
+            f = client.cached(untracked=["machine"])(machine.app.f)
+            return machine.runs_in(2, f, Random(1).randbytes(100_000))
+
+    assert (runs_with(None), advised(caplog)) == (1, {"disk_cache"})
+    assert (runs_with(tmp_path / "copies"), caplog.messages) == (0, [])
+
+
+def test_a_fixed_duration_ends_the_warning_about_a_lost_lock(
+    memory: Memory, caplog: Log, monkeypatch: Patch
+) -> None:
+    def blocking() -> float:
+        memory.now += 2 * SINGLE_FLIGHT_LOCK_S  # without a renewal
+        return memory.now
+
+    def call(lock: float) -> Any:
+        calls = CachedCalls(memory.api, blocking, Caching(key=str(lock), lock=lock))
+        return memory.run(calls.call((), {}))
+
+    monkeypatch.setattr(QUIET, 0.0)
+    call(lock=True)
+    assert advised(caplog, "lock was lost") == {"lock"}
+    first = call(3 * SINGLE_FLIGHT_LOCK_S)
+    assert (call(3 * SINGLE_FLIGHT_LOCK_S), caplog.messages) == (first, [])
 
 
 @pytest.mark.parametrize("most", range(40, 70))

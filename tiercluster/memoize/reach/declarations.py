@@ -20,7 +20,7 @@ from .variables import Rereading
 T = TypeVar("T")
 
 _NO_EFFECT = "has no effect on a value that cannot be hashed: {}"
-_REMEDY = "Declare its large parts instead, or give cached() hash_by= to say what identifies it"
+_REMEDY = "Remove it, and declare the large parts, or identify the value by hash_by= of cached()"
 
 
 def constant(value: T) -> T:
