@@ -395,12 +395,16 @@ class Verbs:
         def change(found: list[Found | None], now: float) -> Answer | None:
             if claims:
                 for at, entry in enumerate(found):
-                    if entry and (moves_up or entry.place == HOT):  # it serves as the claim
+                    # An entry that is there already serves as the claim.
+                    if entry and entry is not _UNREAD and (moves_up or entry.place == HOT):
                         self._tiering.pin_claimed(args.keys[at], slots[at], entry, now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self._change(keys, change, origin, now, heads=not moves_up)
+        # A fill is declined if a silent disk has its entry. Retries would end in a timeout, after
+        # which the client's cached functions would not even use the results in memory.
+        is_blind = args.is_fill and self._tiering.is_disk_silent
+        return self._change(keys, change, origin, now, heads=not moves_up, is_blind=is_blind)
 
     def _may_replace_row(self, keys: Sequence[bytes], slots: Sequence[int]) -> bool:
         return any(map(self._store.ledger_index.may_have, keys, slots))
@@ -442,7 +446,7 @@ class Verbs:
             key = batch.keys[at]
             if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
-            if args.is_fill and self.declines_fill(key, batch.slots[at]):
+            if args.is_fill and (old is _UNREAD or self.declines_fill(key, batch.slots[at])):
                 of_all[at] = unstored
             elif _is_allowed(args, at, old):
                 allowed.append(at)

@@ -27,7 +27,9 @@ from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
 from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
+from tiercluster.values.serialization import ENVELOPE, claim_placeholder
 
 
 def on_disk(count: int) -> World:
@@ -90,6 +92,23 @@ def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
     world.hold_cold = False
     world.run()
     assert (world.answers[patient][2], world.get(0)) == (b"v", b"v")
+
+
+def test_a_fill_is_declined_and_not_retried_while_a_silent_disk_has_its_entry() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    world.send(Get((key(0),)), deadline=world.now + 1)
+    world.tick(HUNG_S + 0.2)
+    claim = claim_placeholder(1)
+    add = Store(int(Mode.ADD), (key(0),), (len(claim),), bytes([ENVELOPE]), (None,))
+    plain = world.send(add, claim, deadline=world.now + 1)
+    fill = world.send(replace(add, is_fill=True), claim, deadline=world.now + 1)
+    world.tick()
+    assert world.answers[plain][0] is Status.RETRY
+    assert world.answers[fill][:2] == (Status.OK, Stored((UNSTORED,)))
+    world.hold_cold = False
+    world.run()
+    assert world.get(0) == b"v"
 
 
 @pytest.mark.parametrize("has_last_copies", [False, True])
