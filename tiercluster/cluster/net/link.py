@@ -332,7 +332,7 @@ class Link:
 
     def _update_path(self) -> None:
         endpoint = "" if self.forwarder else self.endpoint
-        # The near end of a tunnel has a short round trip too, but no direct port.
+        # The near end of a tunnel has a short round trip too, but usually no direct port.
         is_near = self.pulse.is_near and self.direct is not None and self.direct.is_ready
         if self.path != (endpoint, self.round_trip.slack_s, is_near):
             self.path = Path(endpoint, self.round_trip.slack_s, is_near)

@@ -477,11 +477,12 @@ class Attempt:
         why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
         if subcall.reason and self.deadline - now < self._timeout_s / 4:
             why = subcall.reason  # the last of many retries is often late, which explains nothing
+        is_prompt = now < subcall.sent_at + SILENCE_S
         if subcall.repeats and self.operation.is_write and not is_refused:
             self._unknown(
                 subcall, now, "the retry reached the node after its deadline", is_last_try=True
             )
-        elif self._is_costly and self._timeout_s < MAX_STARVED_S:
+        elif self._is_costly and self._timeout_s < MAX_STARVED_S and not is_prompt:
             # The node lives, but with the same timeout the next request would be late again.
             self._timeout_s = MAX_STARVED_S
             self._note_progress(now, now)

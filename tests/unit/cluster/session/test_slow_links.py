@@ -242,6 +242,16 @@ def test_a_costly_call_waits_for_a_node_that_is_late_with_its_greeting() -> None
     assert world.asked
 
 
+def test_a_prompt_refusal_as_late_does_not_lengthen_the_timeout() -> None:
+    world = World()
+    read = GetOp((b"\0k",))
+    read.patience = Patience.COSTLY
+    call = world.begin(read)
+    world.answer(Status.DEADLINE)
+    world.passes(1.1)
+    assert call.error is not None
+
+
 def test_heartbeats_count_again_after_each_sign_of_life() -> None:
     world = World()
     read = GetOp((b"\0k",))
