@@ -425,23 +425,15 @@ class CachedCalls:
         # The read does not claim the key if there is a lock, since another caller may compute, nor
         # if pending imports may still change the key.
         fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
-        if not self._stale_s:
-            found = yield from api.or_recompute(
-                api.lookup(encoded_key, fetch), self._variants.note_unreadable
-            )
-            if found is not None:
-                self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
-                return found.value
-        else:
-            aged = yield from api.or_recompute(
-                self._read_with_age(encoded_key, fetch), self._variants.note_unreadable
-            )
-            if aged is not None and aged.left_s <= self._stale_s and switches.allows_runs():
+        read = self._read_with_age if self._stale_s else api.lookup
+        reading: Procedure[Any] = read(encoded_key, fetch)
+        found = yield from api.or_recompute(reading, self._variants.note_unreadable)
+        if found is not None:
+            if self._stale_s and found.left_s <= self._stale_s and switches.allows_runs():
                 loader = self._loader(call)
-                return self._counted(loader, began, (yield from self._renew(aged, loader)))
-            if aged is not None:
-                self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
-                return aged.value
+                return self._counted(loader, began, (yield from self._renew(found, loader)))
+            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
+            return found.value
         missed = self._missed(call, claim, began, deadline)
         return (yield from claims.withdrawn_on_error([claim], missed))
 
