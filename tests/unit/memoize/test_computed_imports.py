@@ -108,6 +108,96 @@ def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
     assert (app.f(), bool(app.f.explain())) == (210, True)
 
 
+CONFIG = """
+import logging, re, time
+N, BEGAN, RATES, SEEN, log = 0, time.time(), {"a": 0}, [], logging.getLogger("config")
+class Options: n = 0
+def get(): return log.debug("asked") or N
+def set_up(n):
+    global N, PATTERN
+    PATTERN = re.compile(str(n))
+    N = RATES["b"] = Options.n = n
+"""
+READERS = {
+    "an attribute": "import config\ndef apply(x): return config.N",
+    "a copy": "from config import N\ndef apply(x): return N",
+    "a star": "from config import *\ndef apply(x): return N",
+    "a class": "from config import Options\ndef apply(x): return Options.n",
+    "a helper": "def apply(x):\n import config\n return config.get()",
+    "another module": "from base import RATES\ndef apply(x): return RATES['b']",
+    "a method": "import config\ndef apply(x): return config.PATTERN.search('012').start()",
+    "a chain": "import base\ndef apply(x): return base.config.N",
+    "a program": "import config\nif __name__ == '__main__':\n\n config.BEGAN\n"
+    "def apply(x): return config.N",
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("loader", "reader"),
+    [(loader, "an attribute") for loader in LOADERS]
+    + [("import_module", reader) for reader in list(READERS)[1:]],
+)
+def test_a_variable_counts_that_only_a_plugin_reads(
+    project: Project, caplog: Log, loader: str, reader: str
+) -> None:
+    base = "import config\nfrom config import RATES\nA = config.RATES['a']"
+    files = {"plugin.py": READERS[reader], "config.py": CONFIG, "base.py": base}
+    for n, runs in ((1, 2), (1, 0), (2, 2), (1, 0)):
+        app = app_of(project, loader, files)
+        import_module("config").set_up(n)
+        assert (app.f(1), app.f(2), app.f(1), len(app.RUNS)) == (n, n, n, runs)
+        assert runs or "plugin" not in sys.modules
+    assert caplog.messages == []
+
+
+def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(project: Project) -> None:
+    source = program(ABOVE, "return importlib.import_module(x).apply()")
+    for n, runs in ((1, 1), (2, 1), (1, 0)):
+        app = project.load(source, {"plugin.py": "def apply(): return N"})
+        vars(import_module("plugin"))["N"] = n
+        assert (app.f("plugin"), len(app.RUNS)) == (n, runs)
+
+
+def test_a_variable_counts_that_is_set_between_two_calls(project: Project) -> None:
+    app = app_of(project, "import_module", {})
+    base = vars(import_module("base"))
+    assert app.f() == 11
+    base["N"] = 2
+    assert (app.f(), app.f(), len(app.RUNS)) == (12, 12, 2)
+
+
+def test_a_miss_that_loads_a_plugin_leaves_the_other_results_valid(project: Project) -> None:
+    files = {"base.py": "import time\nN = time.time()"}
+    for numbers in ((1,), (0, 1)):
+        app = app_of(project, "import_module", files)
+        assert all(map(app.f, numbers))
+        assert len(app.RUNS) == 1
+
+
+def test_a_caller_depends_on_the_variables_behind_a_hit(project: Project) -> None:
+    inner = "inner = cache.cached(lambda: importlib.import_module('plugin').apply(0))"
+    source = program(ABOVE + inner, "return inner()")
+    for n, name in ((1, "inner"), (1, "f"), (2, "f")):
+        app = project.load(source, FILES)
+        vars(import_module("base"))["N"] = n
+        assert getattr(app, name)() == 10 + n
+
+
+@pytest.mark.parametrize("advice", ["depends_on=[lambda: 1]", "untracked=['config.SEEN']"])
+def test_a_variable_that_a_plugin_changes_gets_a_warning_which_its_advice_ends(
+    project: Project, caplog: Log, advice: str
+) -> None:
+    plugin = "import config\ndef apply(x): return config.SEEN.append(x) or len(config.SEEN)"
+    for options, runs, warnings in (("", 1, 1), (advice, None, 0), (advice, 0, 0)):
+        caplog.clear()
+        app = app_of(project, "import_module", {"plugin.py": plugin, "config.py": CONFIG}, options)
+        import_module("config")
+        app.f()
+        assert runs in (None, len(app.RUNS))
+        assert len(caplog.messages) == caplog.text.count("the global config.SEEN") == warnings
+
+
 def test_without_a_watch_there_is_a_warning_instead(project: Project, caplog: Log) -> None:
     app_of(project, "import_module", {}, "watch=False").f()
     assert "finds with importlib.import_module" in caplog.text

@@ -27,7 +27,7 @@ from tiercluster.memoize.inputs.traces import (
     Surroundings,
     Trace,
 )
-from tiercluster.memoize.inputs.watching import IMPORTS, Reader, Watch, loaded_by
+from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.draws import may_run
@@ -206,11 +206,11 @@ class Run:
     def _recording(
         self, after: Call, items: Sequence[Any], surroundings: Surroundings
     ) -> Recording:
-        self._note_loaded(after)
+        self._note_loaded(after, items)
         names = self._default.names_of(after, (*items, *self._settings()))
         return Recording(self._watch, names, surroundings, after.files)
 
-    def _note_loaded(self, call: Call) -> None:
+    def _note_loaded(self, call: Call, items: Sequence[Any]) -> None:
         """Record the plugins and the settings of API clients that this run may have reused."""
         earlier = set[str]()
         for reach in call.reaches:
@@ -218,8 +218,11 @@ class Run:
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
         if executed or any(map(attrgetter("computed_imports"), call.reaches)):
-            inputs = loaded_sources(executed, call.has_source_of) | loaded_by((), [IMPORTS])
-            readers |= dict.fromkeys(inputs, Reader.USER)
+            sources = loaded_sources(executed, call.has_source_of)
+            readers |= dict.fromkeys(sources | loaded_by((), [IMPORTS]), Reader.USER)
+            plugins = _plugins_among(sources, self._default.names_of(call, items).texts)
+            unseen = self._default.note_globals(plugins, call, self._watch)
+            self._caveats += self._default.unanswered(unseen)
         for name, reader in readers.items():
             if os_path.isabs(name):
                 self._watch.note_read(name, reader)
@@ -243,6 +246,17 @@ class Run:
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
+
+
+def _plugins_among(sources: set[str], texts: set[str]) -> list[str]:
+    """Return the source files that runs have loaded, or else those that a call's strings name.
+
+    Python does not show the import of a module that the program has loaded before.
+    """
+    words = {word for text in texts for word in text.replace(":", ".").split(".")}
+    stems = {path: path.removesuffix(".py").removesuffix("/__init__") for path in sources}
+    named = (path for path, stem in stems.items() if os_path.basename(stem) in words)
+    return sorted(filter(LOADED_BY_RUNS.get, sources)) or sorted(named)
 
 
 def _unseeded_generators(call: Call) -> list[str]:

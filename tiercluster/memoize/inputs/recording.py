@@ -254,6 +254,8 @@ class Recording:
             is_made = self._rules.is_made(self._real(listing.directory))
             also = [digest_of([])] if is_made else []  # the run would make it again
             yield from self._located(Kind.LISTING, *listing, digest_of(names), also)
+        for name, hashes in sorted(self._watch.globals.items()):
+            yield _input(Kind.GLOBAL, Root.NONE, name, "", hashes)
         for name, value in sorted(self._variables.items()):
             # The run may have set the variable itself, as `load_dotenv` does.
             values = (value, self._watch.replaced.get(name, value))

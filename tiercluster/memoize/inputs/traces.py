@@ -64,6 +64,7 @@ class Kind(StrEnum):
     LINK = "target of the link"  # the run has resolved it
     TREE = "files below"  # their names; see `Folder.state`
     LISTING = "list of"
+    GLOBAL = "global"  # that a plugin reads; see `DefaultKeys.note_globals`
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
@@ -237,12 +238,14 @@ class Surroundings(NamedTuple):
         project: The directory of the function's checkout with a final slash, or empty.
         untracked: The patterns in the function's ``untracked`` option.
         settings: Returns the environment variables that the function's code names.
+        of_global: Returns the hash of the variable ``module.name``.
         secret: Returns the present state of a secret, or None if that is unknown.
     """
 
     project: str
     untracked: Collection[str]
     settings: Callable[[], dict[str, str]]
+    of_global: Callable[[str], bytes | None] = lambda _: None
     secret: Callable[[Input], bytes | None] = lambda _: None
 
     def place(self) -> bytes:
@@ -344,6 +347,8 @@ class Surroundings(NamedTuple):
                 )
             case Kind.LISTING:
                 state = digest_of(self._listing(wanted).names())
+            case Kind.GLOBAL:
+                state = self.of_global(name)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:
@@ -414,6 +419,9 @@ class Surroundings(NamedTuple):
                 case Kind.LISTING:
                     for watch in watching.watches_of_file(name):
                         watch.note_listing(self._listing(recorded), Reader.USER)
+                case Kind.GLOBAL:
+                    for watch in watching.watches_of_variable(name):
+                        watch.globals[name] = recorded.states
                 case Kind.VARIABLE:
                     for watch in watching.watches_of_variable(name):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)

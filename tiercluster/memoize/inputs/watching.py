@@ -57,6 +57,7 @@ _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not 
 
 IMPORTS: Final = "<module>"  # stands in `_loaded` for all module-level code of plugins
 _loaded: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `loaded_by`
+LOADED_BY_RUNS: Final = Recent[str, bool](MAX_MODULES)  # source files that hits would not load
 
 Lookup = Literal["present", "link", "examined"]
 
@@ -136,6 +137,7 @@ class Watch:
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
         executed: The source files that were run as modules, other than by an import statement.
+        globals: The valid hashes of each variable that plugins read, by ``module.name``.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
         blinded_by: The event after which some inputs went unseen; empty if there was none.
@@ -166,6 +168,7 @@ class Watch:
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.executed: set[str] = set()
+        self.globals: dict[str, Sequence[bytes]] = {}
         self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
         self.blinded_by = ""
@@ -566,6 +569,7 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
 def _on_exec(frame: FrameType, code: CodeType) -> None:
     name = code.co_filename
     if name.endswith(".py") and not is_in_library(name):
+        LOADED_BY_RUNS.put(os_path.abspath(name), is_watched())
         callers = (caller for caller, _ in walk_stack(frame))
         cause = next(c for c in callers if _role_of(c.f_code.co_filename) != "machinery")
         if cause.f_code.co_code[cause.f_lasti] != _IMPORT_NAME and _reader_at(cause):

@@ -31,9 +31,11 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
 from tiercluster.memoize.caveats import UNNOTICED, Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.libraries import content_of
 from tiercluster.memoize.code.origins import (
     checkout_of,
     directories_of,
+    file_of,
     globals_in,
     innermost,
     is_users,
@@ -59,9 +61,9 @@ from tiercluster.memoize.inputs.depends_on import Dependency, Outside
 from tiercluster.memoize.inputs.held_names import strings_in
 from tiercluster.memoize.inputs.named_files import Names
 from tiercluster.memoize.inputs.traces import Surroundings
-from tiercluster.memoize.inputs.watching import Watch, is_watched
+from tiercluster.memoize.inputs.watching import LOADED_BY_RUNS, Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
-from tiercluster.memoize.reach.imports import import_ahead
+from tiercluster.memoize.reach.imports import as_function, import_ahead
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
@@ -74,6 +76,8 @@ from tiercluster.memoize.reach.reach import (
     reach_of,
     store_caveat,
 )
+from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.reach.variables import CONTAINERS, MISSING, Reading
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import current_scope, module_of
 from tiercluster.values.keys import Key
@@ -365,7 +369,40 @@ class DefaultKeys:
 
         Unlike `surroundings`, it knows which environment variables the call's code names.
         """
-        return Surroundings(self._checkout, self._tracking.untracked, partial(self._settings, call))
+        settings = partial(self._settings, call)
+        return Surroundings(self._checkout, self._tracking.untracked, settings, self._hash_global)
+
+    def _hash_global(self, qualified: str) -> bytes:
+        """Return the hash of a global or a class attribute, given its dotted name."""
+        if (value := static_attribute(*_module_and_path(qualified))) is MISSING:
+            return files.ABSENT
+        reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
+        return reading.fingerprint(value).digest
+
+    def note_globals(self, plugins: Sequence[str], call: Call, watch: Watch) -> Iterator[Caveat]:
+        """Record the variables that these source files read in modules which the program loads.
+
+        The variables are hashed after the run, which says nothing about one that the run may have
+        changed. For such a variable this yields a warning, unless the key has it already.
+        """
+        reach = self._reaches.get(sources := tuple((path, content_of(path)) for path in plugins))
+        if reach is None or not reach.is_current():
+            root = [as_function(path, source) for path, source in sources]
+            self._reaches.put(sources, reach := reach_of(root, self._tracking, self._checkout))
+        for label, variable in reach.variables.items():
+            kind, _, qualified = label.partition(" ")
+            module, path = _module_and_path(qualified)
+            file = file_of(globals_in(module))
+            is_method = kind != "global" and variable.definitions
+            if not file or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
+                continue  # these count by their source, and by what its import has read
+            # Calling a method may change any object, but mostly does so only for a container.
+            is_container = type(static_attribute(module, path)) in CONTAINERS
+            changes = attrgetter("written" if is_container else "assigned")
+            if not any(changes(code).get(path[-1]) for code in (reach, *call.reaches)):
+                watch.globals[qualified] = [self._hash_global(qualified)]
+            elif not any(label in own.symbols for own in call.reaches):
+                yield Caveat(UNNOTICED, f"the {label}", "List that in depends_on=", qualified)
 
     def _settings(self, call: Call) -> dict[str, str]:
         strings = set[str]().union(*(reach.strings for reach in call.own_reaches))
@@ -1067,3 +1104,9 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
         return False
     is_named = any(f"{path}/".startswith(f"{absent}/") for absent in before.absent)
     return is_named or (after.files[path] == files.DIRECTORY and bool(watch.written))
+
+
+def _module_and_path(qualified: str) -> tuple[Any, list[str]]:
+    """Split the name of a global or a class attribute into any loaded module, and the rest."""
+    module, *path = qualified.rsplit(".", 1 if qualified.rpartition(".")[0] in sys.modules else 2)
+    return sys.modules.get(module), path

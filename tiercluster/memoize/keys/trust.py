@@ -320,8 +320,8 @@ class _Named:
                 return self._kinds[recorded.kind] == 1
             case Kind.UNTRACKED | Kind.DOUBLE:
                 return True
-            case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:  # a hit would tell what is here
-                return False
+            case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET | Kind.GLOBAL:
+                return False  # a hit would tell what is here
             case _:
                 assert_never(recorded.kind)
 

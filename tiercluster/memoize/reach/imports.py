@@ -13,7 +13,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 Counting the module by its source instead would overlook what it reads while it is imported. For
 that reason no result is stored if such an import has failed, or may have happened in a worker.
 
-No key can follow an import by a computed name. Such a run depends on `loaded_sources` instead.
+No key can follow an import by a computed name. Such a run depends on `loaded_sources` instead,
+and on the variables that a walk of each plugin's source finds (`as_function`).
 """
 
 from __future__ import annotations
@@ -110,6 +111,20 @@ def loaded_sources(executed: Iterable[str], is_keyed: Callable[[str], bool]) -> 
         else:
             found.add(path)
     return found
+
+
+def as_function(path: str, source: bytes) -> FunctionType | None:
+    """Return a function whose body is a module's source, only to be walked; None if invalid."""
+    modules = map(globals_in, list(sys.modules.values()))
+    unlisted = {"__name__": path, "__file__": path}  # `runpy` leaves no module
+    known = next((known for known in modules if known.get("__file__") == path), unlisted)
+    source = re.sub(rb"(?m)^if __name__ *==.*(\n([ \t\r#].*)?$)*", b"", source)
+    with suppress(SyntaxError, ValueError):
+        # A walk follows names, so ``import *`` becomes an import of all that the code uses.
+        used = ", ".join(["__name__", *analyze(compile(source, path, "exec")).words])
+        source = re.sub(rb"\bimport *\*", f"import {used}".encode(), source)
+        return FunctionType(compile(source, path, "exec"), known)
+    return None
 
 
 def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
