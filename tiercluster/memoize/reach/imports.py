@@ -118,6 +118,7 @@ def as_function(path: str, source: bytes) -> FunctionType | None:
     modules = map(globals_in, list(sys.modules.values()))
     unlisted = {"__name__": path, "__file__": path}  # `runpy` leaves no module
     known = next((known for known in modules if known.get("__file__") == path), unlisted)
+    # An import skips the block under ``if __name__ == "__main__":``.
     source = re.sub(rb"(?m)^if __name__ *==.*(\n([ \t\r#].*)?$)*", b"", source)
     with suppress(SyntaxError, ValueError):
         # A walk follows names, so ``import *`` becomes an import of all that the code uses.
