@@ -52,7 +52,8 @@ def test_only_changes_from_another_module_fail_the_check(tmp_path: Path) -> None
     (folder / "user.py").write_text(USER)
     (plugin,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]["plugins"]
     (tmp_path / "mypy.ini").write_text(f"[mypy]\nplugins = {ROOT / plugin}\n")
-    command = [sys.executable, "-m", "mypy", "--explicit-package-bases", "tiercluster"]
+    # -E keeps out the imitation of macOS, under which mypy would still make the calls of Linux.
+    command = [sys.executable, "-E", "-m", "mypy", "--explicit-package-bases", "tiercluster"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
     lines = enumerate(USER.splitlines(), 1)
     refused = {("user", str(number)) for number, line in lines if line.endswith("# refused")}
