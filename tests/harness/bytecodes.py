@@ -61,6 +61,7 @@ BULK = 100
 VALUE = bytes(100)  # so that the reply to a bulk get arrives in one piece
 WARM_UP_CALLS = 100
 WARM_UP_S = 3.0  # of the clock, for the backfills and probes of a new cluster
+SETTLING_S = 0.3  # of the clock; an idle node ticks only for its heartbeats
 STEP_S = 0.01
 STALL_S = 0.05
 COUNTED_STALL_S = 2.0  # on a busy machine, a traced call takes longer than STALL_S
@@ -233,6 +234,10 @@ def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
         cached = client.cached(report)
         numbers = [n for n in range(30 * SHORT_RUNS) if cluster.owner(cached.key_for(n)) == "n1"]
         cached(known := numbers.pop())
+        # That call has made the first writes to the ledgers. Unless all nodes get a tick for those,
+        # chance decides which of them take fewer instructions in each later turn.
+        settled_at = clock.now + SETTLING_S
+        wait_until(lambda: clock.now >= settled_at, "the nodes have had a few ticks")
         is_counting.set()
         for name, call, runs, calls in (
             ("get", lambda: client.get(keys[0]), RUNS, MAX_GATHERED),
