@@ -48,7 +48,7 @@ from tiercluster.operations import buffers
 from tiercluster.operations.interface import NotKept
 from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import Manifest, Part, read_part
-from tiercluster.operations.steps import Pause, with_deadline
+from tiercluster.operations.steps import Pause, Procedure, intercepted, with_deadline
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -560,6 +560,20 @@ def test_one_silent_node_does_not_use_up_the_timeout(three: Nodes) -> None:
     assert three.set("after", value(2))
     assert (three.get("before"), three.get("after")) == (value(1), value(2))
     assert three.now - began < 1.2
+
+
+def test_the_time_that_a_client_spends_between_requests_is_no_timeout(make: Make) -> None:
+    def late_once() -> None:
+        raise DeadlineExceeded("late")
+
+    def starved(step: Pause) -> Procedure[None]:
+        yield Pause(step.seconds + 1.5)
+
+    one = make(1, 1)
+    one.once_before(is_write, late_once)
+    assert one.run(intercepted(one.api.set("k", value(1), None), Pause, starved))
+    one.once_before(is_read, late_once)
+    assert one.run(intercepted(one.api.get("k", None), Pause, starved)) == value(1)
 
 
 @pytest.mark.slow_after_first

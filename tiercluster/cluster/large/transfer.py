@@ -5,9 +5,12 @@ The bytes of a part take the first of these ways that works (`Via`):
     CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
     RELAY     a few pieces in each request or reply, through the member's shard
 
-A member that fails is tried last from then on. A transfer fails when it has had neither progress
-nor a sign of life for the client's timeout. A member whose queue stands still is left quickly the
-first time. After that, or if there is no other, the transfer waits while that member's disk works.
+A member that fails is tried last from then on. A transfer fails when it has waited for the client's
+timeout without progress or a sign of life. Only unanswered requests, channels and backoff use that
+time up, so a client that is short of CPU time does not take its own delays for an outage.
+
+A member whose queue stands still is left quickly the first time. After that, or if there is no
+other, the transfer waits while that member's disk works.
 """
 
 from __future__ import annotations
@@ -249,12 +252,12 @@ class Transfer:
         self._progress_at = monotonic()
         self._pause_s = 0.0
         self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
-        self._until = self._progress_at + self._access.timeout
+        self._left_s = self._access.timeout
 
     def _note_queued(self) -> None:
         """Extend the timeout for a member that is alive, but busy evicting or transferring."""
-        latest = self._progress_at + MAX_QUEUED_S
-        self._until = max(self._until, min(monotonic(), latest) + self._access.timeout)
+        overdue_s = max(monotonic() - self._progress_at - MAX_QUEUED_S, 0.0)
+        self._left_s = max(self._left_s, self._access.timeout - overdue_s)
 
     def note_failure(self, node: str, error: TierclusterError) -> None:
         if self._access.is_hasty:
@@ -269,7 +272,8 @@ class Transfer:
         Raise the most recent error instead if the pause would outlast the transfer's timeout.
         """
         if self._pause_s:
-            if monotonic() + self._pause_s >= self._until:
+            self._left_s -= self._pause_s
+            if self._left_s <= 0:
                 raise _as_stalled(self._error)
             yield Pause(self._pause_s)
         self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
@@ -309,14 +313,15 @@ class Transfer:
         except (DeadlineExceeded, Unavailable) as error:
             if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
                 raise
-            waited_s = monotonic() - began
-            self._until += max(waited_s - patience_s, 0.0)  # for a slow link or a working disk
-            self._unanswered_s += min(waited_s, patience_s)
-            if self.has_failed(ask.node) and monotonic() >= self._until:
+            # Any longer wait was for a slow link or a working disk.
+            waited_s = min(monotonic() - began, patience_s)
+            self._unanswered_s += waited_s
+            self._left_s -= waited_s
+            if self.has_failed(ask.node) and self._left_s <= 0:
                 raise _as_stalled(error) from None  # or each part would wait for it in turn
             self.note_failure(ask.node, error)
             return False
-        self._until += monotonic() - began + self._unanswered_s
+        self._left_s += self._unanswered_s
         self._unanswered_s = 0.0
         self._paths[ask.node] = ask.path
         self._newest_version = max(self._newest_version, ask.map_version)
@@ -346,15 +351,13 @@ class Transfer:
         is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
         if is_stuck or not self.knows_all_members:
             newest = MapOp()
-            began = monotonic()
-            newest.until = until = began + self._access.timeout
+            newest.until = until = monotonic() + self._access.timeout
             try:
                 yield newest
             except DeadlineExceeded as error:
                 if newest.until < until:  # the deadline of the whole call
                     raise
                 raise _as_stalled(error) from None
-            self._until += monotonic() - began
             self.use_router(newest.router)
         if self.placement.map.is_stopped:
             self._error = Unavailable(self.placement.map.why_stopped)
@@ -408,7 +411,7 @@ class Transfer:
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
         if answer.state == PartState.QUEUED:
-            self._until = monotonic() + self._access.timeout
+            self._left_s = self._access.timeout
         elif answer.state == PartState.BUSY and not self._access.is_hasty:
             self._note_queued()
         elif answer.state == PartState.FAILED:
@@ -441,11 +444,14 @@ class Transfer:
         On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
         removing the value. If ``is_brief``, the calling thread runs one of the jobs instead.
         """
+        began = monotonic()
         work = partial(_run_together, jobs, own=1 if is_brief else 0)
         running = (yield ChannelWork(work)) if jobs else None
         while running:
             yield from keep()
             running = yield ChannelWork(partial(_wait_for, running))
+        if jobs and all(job.error for job in jobs):  # the time was spent in vain
+            self._left_s -= monotonic() - max(began, self._progress_at)
         for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())
 
@@ -468,7 +474,7 @@ class Transfer:
             # One late transfer is no outage: there is time to ask the member what has happened.
             is_late = isinstance(job.error, TimeoutError)
             if not self.has_failed(job.node) or (job.channel and job.channel.has_had_notice):
-                self._until = now + self._access.timeout
+                self._left_s = self._access.timeout
             elif is_late:
                 self._note_queued()
             kind = DeadlineExceeded if is_late else Unavailable
