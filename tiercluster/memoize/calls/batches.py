@@ -28,7 +28,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.reports import Explanation
-from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
@@ -132,15 +132,7 @@ def calls_of(
 class BatchedCalls(CachedCalls):
     """The operations of a function under `Client.batched`."""
 
-    def __init__(
-        self,
-        api: Api,
-        function: Callable[..., Any],
-        caching: Caching,
-        hits: Hits | None = None,
-        caveats: Caveats | None = None,
-    ) -> None:
-        super().__init__(api, function, caching, hits, caveats)
+    def _set_up(self, function: Callable[..., Any], caching: Caching) -> None:
         assert caching.batching is not None
         self._batch_size, self._shows_progress, split, shared = caching.batching
         self._parameters = BatchParameters(function, self._keys.name, split, shared)

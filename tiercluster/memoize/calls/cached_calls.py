@@ -274,6 +274,10 @@ class CachedCalls:
         )
         misses = CostlyMisses(self._explainer, self.caveats)
         self._decorated = Decorated(function, caching, results, misses)
+        self._set_up(function, caching)
+
+    def _set_up(self, function: Callable[..., Any], caching: Caching) -> None:
+        """Check and keep the options that only a subclass has."""
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that is slower; empty if it need not."""
