@@ -127,6 +127,8 @@ READERS = {
     "another module": "from base import RATES\ndef apply(x): return RATES['b']",
     "a method": "import config\ndef apply(x): return config.PATTERN.search('012').start()",
     "a chain": "import base\ndef apply(x): return base.config.N",
+    "a namesake": "import config\nclass Model:\n def __init__(self): self.N = config.N\n"
+    "def apply(x): return Model().N",
     "a program": "import config\nif __name__ == '__main__':\n\n config.BEGAN\n"
     "def apply(x): return config.N",
 }
@@ -157,6 +159,41 @@ def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(project: Proj
         app = project.load(source, {"plugin.py": "def apply(): return N"})
         vars(import_module("plugin"))["N"] = n
         assert (app.f("plugin"), len(app.RUNS)) == (n, runs)
+
+
+def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(
+    project: Project,
+) -> None:
+    source = program(ABOVE, "return importlib.import_module(f'model_{x}').apply()")
+    files = {"model_a.py": "def apply(): return N", "model_b.py": "def apply(): return 0"}
+    for n in (1, 2):
+        app = project.load(source, files)
+        vars(import_module("model_a"))["N"] = n
+        assert (app.f("b"), app.f("a")) == (0, n)
+
+
+@pytest.mark.parametrize("made", ["lambda n=n: n", "lambda: n"])
+def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str) -> None:
+    files = {
+        "plugin.py": "import base\ndef apply(x): return base.get()",
+        "base.py": f"def make(n): return {made}",
+    }
+    for n, runs in ((1, 1), (2, 1), (1, 0)):
+        app = app_of(project, "import_module", files)
+        base = vars(import_module("base"))
+        base["get"] = base["make"](n)
+        assert (app.f(), len(app.RUNS)) == (n, runs)
+
+
+def test_a_variable_without_a_hash_gets_the_same_warning_in_a_plugin(
+    project: Project, caplog: Log
+) -> None:
+    files = {
+        "plugin.py": "import base\ndef apply(x): return next(base.NUMBERS)",
+        "base.py": "NUMBERS = (n for n in range(3))",
+    }
+    app_of(project, "import_module", files).f()
+    assert "will not notice all changes of the global base.NUMBERS" in caplog.text
 
 
 def test_a_variable_counts_that_is_set_between_two_calls(project: Project) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
@@ -249,14 +250,15 @@ class Run:
 
 
 def _plugins_among(sources: set[str], texts: set[str]) -> list[str]:
-    """Return the source files that runs have loaded, or else those that a call's strings name.
+    """Return the source files that runs have loaded, and those that a call's strings name.
 
-    Python does not show the import of a module that the program has loaded before.
+    Python does not show the import of a module that the program has loaded before. Its name may be
+    put together from several strings, as in ``f"model_{name}"``.
     """
-    words = {word for text in texts for word in text.replace(":", ".").split(".")}
+    words = {word for text in texts for word in re.split("[.:_]", text)}
     stems = {path: path.removesuffix(".py").removesuffix("/__init__") for path in sources}
-    named = (path for path, stem in stems.items() if os_path.basename(stem) in words)
-    return sorted(filter(LOADED_BY_RUNS.get, sources)) or sorted(named)
+    named = (path for path in sources if words.issuperset(os_path.basename(stems[path]).split("_")))
+    return sorted({*filter(LOADED_BY_RUNS.get, sources), *named})
 
 
 def _unseeded_generators(call: Call) -> list[str]:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
 from tiercluster.memoize.hashing.fingerprints import StandsFor
-from tiercluster.memoize.reach.imports import closure_of
+from tiercluster.memoize.reach.variables import closure_of
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

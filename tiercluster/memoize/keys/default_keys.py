@@ -21,7 +21,7 @@ from importlib import import_module
 from inspect import Parameter
 from operator import attrgetter
 from pathlib import PurePath
-from types import MappingProxyType
+from types import FunctionType, MappingProxyType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -77,7 +77,7 @@ from tiercluster.memoize.reach.reach import (
     store_caveat,
 )
 from tiercluster.memoize.reach.uses import static_attribute
-from tiercluster.memoize.reach.variables import CONTAINERS, MISSING, Reading
+from tiercluster.memoize.reach.variables import MISSING, Reading, closure_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import current_scope, module_of
 from tiercluster.values.keys import Key
@@ -376,6 +376,8 @@ class DefaultKeys:
         """Return the hash of a global or a class attribute, given its dotted name."""
         if (value := static_attribute(*_module_and_path(qualified))) is MISSING:
             return files.ABSENT
+        if type(value) is FunctionType:  # its source does not show the values that it holds
+            value = value, value.__defaults__, value.__kwdefaults__, closure_of(value)
         reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
         return reading.fingerprint(value).digest
 
@@ -383,12 +385,14 @@ class DefaultKeys:
         """Record the variables that these source files read in modules which the program loads.
 
         The variables are hashed after the run, which says nothing about one that the run may have
-        changed. For such a variable this yields a warning, unless the key has it already.
+        changed. For such a variable this yields a warning, unless the key has it already. It also
+        yields the usual warnings about what the code reads and no hash covers.
         """
         reach = self._reaches.get(sources := tuple((path, content_of(path)) for path in plugins))
         if reach is None or not reach.is_current():
             root = [as_function(path, source) for path, source in sources]
             self._reaches.put(sources, reach := reach_of(root, self._tracking, self._checkout))
+        yield from reach.warnings
         for label, variable in reach.variables.items():
             kind, _, qualified = label.partition(" ")
             module, path = _module_and_path(qualified)
@@ -396,10 +400,7 @@ class DefaultKeys:
             is_method = kind != "global" and variable.definitions
             if not file or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
                 continue  # these count by their source, and by what its import has read
-            # Calling a method may change any object, but mostly does so only for a container.
-            is_container = type(static_attribute(module, path)) in CONTAINERS
-            changes = attrgetter("written" if is_container else "assigned")
-            if not any(changes(code).get(path[-1]) for code in (reach, *call.reaches)):
+            if not any(path[-1] in code.altered for code in (reach, *call.reaches)):
                 watch.globals[qualified] = [self._hash_global(qualified)]
             elif not any(label in own.symbols for own in call.reaches):
                 yield Caveat(UNNOTICED, f"the {label}", "List that in depends_on=", qualified)

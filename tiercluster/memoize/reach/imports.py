@@ -49,6 +49,7 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT
 
 from .packages import package_with
+from .variables import closure_of
 
 MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
 MAX_SEARCHED: Final = 20_000  # instructions of those helpers
@@ -273,14 +274,6 @@ class _Ahead:
             return None
         module = sys.modules.get(name if statement.is_from else package)
         return _reached(module, statement.path, is_wanted)
-
-
-def closure_of(function: FunctionType) -> dict[str, Any]:
-    found = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # not assigned yet
-            found[name] = cell.cell_contents
-    return found
 
 
 def _prepares(value: Any, use: Use) -> bool:

@@ -72,7 +72,6 @@ from tiercluster.values.shapes import library_name
 from .draws import Draws, draws_in
 from .imports import (
     absolute_name,
-    closure_of,
     first_unimported,
     may_prepare,
     shared_variables,
@@ -116,6 +115,7 @@ from .variables import (
     Rereading,
     WeakGuards,
     cell_content,
+    closure_of,
     home_of,
 )
 
@@ -430,6 +430,8 @@ class Reach:
         spans: Where the guards of each variable begin and end.
         written: By a variable's name, the labels of the functions that may change it.
         assigned: By a variable's name, the labels of the functions that may rebind it.
+        altered: The names of the globals and of their attributes that the code assigns or fills.
+            Unlike ``written``, this leaves out ``rate`` in ``self.rate = config.rate``.
         changes: The changes of variables by cached functions that are still in effect.
         loads: What the code has loaded on first use, and the key leaves out.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
@@ -471,6 +473,7 @@ class Reach:
     spans: dict[str, tuple[list[int], list[int]]] = field(default_factory=dict)
     written: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    altered: set[str] = field(default_factory=set)
     changes: list[_OwnChange] = field(default_factory=list)
     loads: list[Load] = field(default_factory=list)
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
@@ -1268,10 +1271,14 @@ class _Walk:
             self._found.written[name].add(label)
             self._found.assigned[name].add(label)
         self._incremented |= code.incremented
+        attributes = {use.target for use in code.uses} - code.incremented
+        self._found.altered |= code.assigned - code.rebound - attributes
         for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
             if use.access is Access.WRITE or {*use.path[-1:]}.intersection(FILLERS):
                 for name in (use.name, *use.path):
                     self._found.written[name].add(label)
+                if use.is_global:
+                    self._found.altered.update(use.path, (use.name, use.target))
 
     def _library_function(
         self, label: str, function: FunctionType, code: Code, context: _Context

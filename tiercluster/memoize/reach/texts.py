@@ -21,7 +21,7 @@ from tiercluster.memoize.hashing.fingerprints import own_attribute
 from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.platforms.paths import os_path
 
-from .imports import closure_of
+from .variables import closure_of
 
 # The modules whose functions are the methods of a global random generator.
 GENERATORS = ("random", "numpy.random", "torch")

@@ -457,6 +457,12 @@ def cell_content(cell: CellType) -> Any:
         return MISSING
 
 
+def closure_of(function: Any) -> dict[str, Any]:
+    """Return the values of a function's closure variables by name, without unassigned ones."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: value for name, cell in cells if (value := cell_content(cell)) is not MISSING}
+
+
 def _is_frozen(array: Any) -> bool:
     """Return whether an array is read-only, and so is the memory that it is a view of."""
     while hasattr(array, "flags") and not array.flags.writeable and not array.dtype.hasobject:
