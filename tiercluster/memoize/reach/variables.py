@@ -457,7 +457,7 @@ def cell_content(cell: CellType) -> Any:
         return MISSING
 
 
-def closure_of(function: Any) -> dict[str, Any]:
+def closure_of(function: FunctionType) -> dict[str, Any]:
     """Return the values of a function's closure variables by name, without unassigned ones."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     return {name: value for name, cell in cells if (value := cell_content(cell)) is not MISSING}
