@@ -305,6 +305,12 @@ def test_beyond_the_total_limit_all_modules_count_by_their_files(
     assert project.load(source, files).f.explain().changed == ("source of the package step15",)
 
 
+def test_code_without_a_package_does_not_restart_a_walk_beyond_the_total_limit() -> None:
+    budget = packages.Budget(frozenset(), "", packages.MAX_TOTAL_WORK)
+    budget.spend("not_importable", 1)
+    assert budget.total == packages.MAX_TOTAL_WORK + 1
+
+
 def test_memoized_helpers_share_one_limit_and_are_still_reported(
     project: Project, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

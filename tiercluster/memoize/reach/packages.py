@@ -92,7 +92,8 @@ class Budget:
         self.total += work
         if package in ("", SCRIPT) or package in self._large:
             return
-        if self.total > MAX_TOTAL_WORK:
+        # Code that cannot be imported by its name, as from `runpy`, has no package to count by.
+        if self.total > MAX_TOTAL_WORK and is_users_package(package):
             raise TooLarge(_AllPackages({*self._large, package}))
         self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
         is_spent = self._spent[package] > MAX_WORK
