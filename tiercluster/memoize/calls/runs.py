@@ -253,12 +253,15 @@ def _plugins_among(sources: set[str], texts: set[str]) -> list[str]:
     """Return the source files that runs have loaded, and those that a call's strings name.
 
     Python does not show the import of a module that the program has loaded before. Its name may be
-    put together from several strings, as in ``f"model_{name}"``.
+    put together from several strings, as in ``f"model_{name}"``. Once runs have loaded plugins,
+    only their folders are searched, since a word like "core" also names modules of other packages.
     """
     words = {word for text in texts for word in re.split("[.:_]", text)}
     stems = {path: path.removesuffix(".py").removesuffix("/__init__") for path in sources}
     named = (path for path in sources if words.issuperset(os_path.basename(stems[path]).split("_")))
-    return sorted({*filter(LOADED_BY_RUNS.get, sources), *named})
+    loaded = set(filter(LOADED_BY_RUNS.get, sources))
+    folders = {os_path.dirname(stems[path]) for path in loaded or sources}
+    return sorted(loaded.union(path for path in named if os_path.dirname(stems[path]) in folders))
 
 
 def _unseeded_generators(call: Call) -> list[str]:
