@@ -111,18 +111,24 @@ def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
 CONFIG = """
 import logging, re, time
 N, BEGAN, RATES, SEEN, log = 0, time.time(), {"a": 0}, [], logging.getLogger("config")
-class Options: n = 0
+class Options:
+    n = 0
+    class Inner: n = 0
 def get(): return log.debug("asked") or N
 def set_up(n):
     global N, PATTERN
     PATTERN = re.compile(str(n))
-    N = RATES["b"] = Options.n = n
+    N = RATES["b"] = Options.n = Options.Inner.n = n
+    Options.held = Options()
+    Options.held.m = n
 """
 READERS = {
     "an attribute": "import config\ndef apply(x): return config.N",
     "a copy": "from config import N\ndef apply(x): return N",
     "a star": "from config import *\ndef apply(x): return N",
     "a class": "from config import Options\ndef apply(x): return Options.n",
+    "a nested class": "from config import Options\ndef apply(x): return Options.Inner.n",
+    "an object in a class": "from config import Options\ndef apply(x): return Options.held.m",
     "a helper": "def apply(x):\n import config\n return config.get()",
     "another module": "from base import RATES\ndef apply(x): return RATES['b']",
     "a method": "import config\ndef apply(x): return config.PATTERN.search('012').start()",
@@ -153,12 +159,52 @@ def test_a_variable_counts_that_only_a_plugin_reads(
     assert caplog.messages == []
 
 
-def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(project: Project) -> None:
-    source = program(ABOVE, "return importlib.import_module(x).apply()")
-    for n, runs in ((1, 1), (2, 1), (1, 0)):
+@pytest.mark.parametrize("load", ["import_module", "MEMO"])
+def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(
+    project: Project, load: str
+) -> None:
+    above = "from importlib import import_module\nMEMO = functools.cache(import_module)"
+    source = program(above, f"return {load}('nigulp'[::-1]).apply() + 0 * bool(import_module)")
+    for n, runs in ((1, 2), (2, 2), (1, 0)):
         app = project.load(source, {"plugin.py": "def apply(): return N"})
         vars(import_module("plugin"))["N"] = n
-        assert (app.f("plugin"), len(app.RUNS)) == (n, runs)
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, runs)
+
+
+def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) -> None:
+    source = program(ABOVE, "return importlib.import_module('json').dumps('model')")
+    for runs in (1, 0):
+        app = project.load(source, {"model.py": "import time\nT = time.time()\ndef f(): return T"})
+        import_module("model")
+        assert (app.f(), len(app.RUNS)) == ('"model"', runs)
+
+
+def test_what_a_plugin_has_read_for_an_earlier_call_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
+) -> None:
+    plugin = "import functools, os\nget = functools.cache(lambda: int(os.environ['OFFSET']))\n"
+    for n, runs in ((1, 2), (2, 2), (1, 0)):
+        monkeypatch.setenv("OFFSET", str(n))
+        app = app_of(project, "import_module", {"plugin.py": f"{plugin}apply = lambda x: get()"})
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, runs)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+def test_a_memo_that_the_program_has_filled_gets_a_warning_unless_it_is_cleared(
+    project: Project, caplog: Log, is_cleared: bool
+) -> None:
+    files = {
+        "plugin.py": "import base\ndef apply(x): return base.settings()",
+        "base.py": "import functools\n@functools.cache\ndef settings(): return 1",
+    }
+    app = app_of(project, "import_module", files)
+    settings = vars(import_module("base"))["settings"]
+    settings()
+    if is_cleared:
+        settings.cache_clear()
+    assert (app.f(1), app.f(2)) == (1, 1)
+    assert caplog.text.count("call settings.cache_clear()") == len(caplog.messages) == 1 - is_cleared
 
 
 def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from operator import attrgetter
 from typing import Any
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.code.origins import file_of, globals_in, is_users
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
@@ -32,7 +30,7 @@ from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader,
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.draws import may_run
-from tiercluster.memoize.reach.imports import Workers, loaded_sources
+from tiercluster.memoize.reach.imports import Workers, filled_memos, loaded_sources
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
 from tiercluster.platforms.paths import os_path
@@ -84,6 +82,7 @@ class Run:
         self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
         self._modules = sys.modules.copy() if call.awaited_modules else {}
+        self._filled = filled_memos() if call.computed_imports else set()
         self._workers = Workers()
         self._caveats = list(default.check_memos(call, {}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
@@ -180,10 +179,12 @@ class Run:
         inputs: list[tuple[Input, ...]] = [()] * max(len(items), 1)
         secrets: dict[str, str] = {}
         if self._call.is_watched:
-            recording = self._recording(after, items, surroundings)
+            whole = self._with_loaded(after)
+            names = default.names_of(whole, (*items, *self._settings()))
+            recording = Recording(self._watch, names, surroundings, after.files)
             inputs = yield FileWork(partial(recording.inputs, result, items))
             secrets = recording.secrets()
-            self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
+            self._caveats += default.check_memos(whole, recording.guessed(), recording.seen())
             self._caveats += recording.caveats
         else:
             self._caveats += default.check_memos(after, {})
@@ -204,38 +205,37 @@ class Run:
             packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
         return [packed[of_item] for of_item in inputs]
 
-    def _recording(
-        self, after: Call, items: Sequence[Any], surroundings: Surroundings
-    ) -> Recording:
-        self._note_loaded(after, items)
-        names = self._default.names_of(after, (*items, *self._settings()))
-        return Recording(self._watch, names, surroundings, after.files)
+    def _with_loaded(self, call: Call) -> Call:
+        """Record the plugins and the settings of API clients that this run may have reused.
 
-    def _note_loaded(self, call: Call, items: Sequence[Any]) -> None:
-        """Record the plugins and the settings of API clients that this run may have reused."""
+        Returns:
+            The call, whose reaches now end with that of its plugins, if it may have any.
+        """
         earlier = set[str]()
         for reach in call.reaches:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
-        if executed or any(map(attrgetter("computed_imports"), call.reaches)):
+        if executed or call.computed_imports:
             sources = loaded_sources(executed, call.has_source_of)
             readers |= dict.fromkeys(sources | loaded_by((), [IMPORTS]), Reader.USER)
-            plugins = _plugins_among(sources, self._default.names_of(call, items).texts)
-            unseen = self._default.note_globals(plugins, call, self._watch)
-            self._caveats += self._default.unanswered(unseen)
+            asked = {file_of(globals_in(sys.modules.get(name))) for name in [*self._watch.imports]}
+            plugins = [path for path in sources if path in asked or LOADED_BY_RUNS.get(path)]
+            call = self._default.with_plugins(call, plugins, self._filled)
+            self._caveats += self._default.unanswered(self._default.note_globals(call, self._watch))
         for name, reader in readers.items():
             if os_path.isabs(name):
                 self._watch.note_read(name, reader)
             else:
                 self._watch.note_variable(name, os.environ.get(name), reader)
+        return call
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
         for reach in after.reaches_after or after.own_reaches:
             yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
         if self._watch.has_workers or not self._call.is_watched:
-            yield from default.unanswered(c for r in after.reaches for c in r.computed_imports)
+            yield from default.unanswered(after.computed_imports)
         yield from default.unreached(after, self._watch.unpickled)
         for name in _unseeded_generators(after):
             if (option := f"seed:{name}") not in default.surroundings.untracked:
@@ -247,21 +247,6 @@ class Run:
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
-
-
-def _plugins_among(sources: set[str], texts: set[str]) -> list[str]:
-    """Return the source files that runs have loaded, and those that a call's strings name.
-
-    Python does not show the import of a module that the program has loaded before. Its name may be
-    put together from several strings, as in ``f"model_{name}"``. Once runs have loaded plugins,
-    only their folders are searched, since a word like "core" also names modules of other packages.
-    """
-    words = {word for text in texts for word in re.split("[.:_]", text)}
-    stems = {path: path.removesuffix(".py").removesuffix("/__init__") for path in sources}
-    named = (path for path in sources if words.issuperset(os_path.basename(stems[path]).split("_")))
-    loaded = set(filter(LOADED_BY_RUNS.get, sources))
-    folders = {os_path.dirname(stems[path]) for path in loaded or sources}
-    return sorted(loaded.union(path for path in named if os_path.dirname(stems[path]) in folders))
 
 
 def _unseeded_generators(call: Call) -> list[str]:

@@ -19,6 +19,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
+from importlib import _bootstrap, util
 from operator import itemgetter
 from typing import Any, Final
 
@@ -179,6 +180,19 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
     return watched
 
 
+def _watching_import(check: Callable[..., None]) -> Callable[..., None]:
+    """Wrap the check of `import_module`'s arguments, since a loaded module raises no audit event.
+
+    A wrapper of `import_module` itself would miss all who have imported that name.
+    """
+
+    def watched(name: str, package: str | None, level: int) -> None:
+        check(name, package, level)
+        watching.on_event("import", (util.resolve_name("." * level + name, package),))
+
+    return watched
+
+
 PATCHES: Final = (
     Patch(os, "stat", _WatchedLookup),
     Patch(os, "lstat", _WatchedLookup),
@@ -187,6 +201,7 @@ PATCHES: Final = (
     Patch(os._Environ, "__iter__", _watching_copy),
     Patch(threading.Thread, "start", _watching_thread),
     Patch(ThreadPoolExecutor, "submit", _watching_job),
+    Patch(_bootstrap, "_sanity_check", _watching_import),
     *(Patch(os.path, name, _through_stat) for name in NATIVE_TESTS.values()),
 )
 

@@ -135,7 +135,7 @@ class Watch:
         commands: The arguments of the programs that the run has started.
         has_workers: Whether worker processes have existed during the run. Set after its end.
         unpickled: The module and name of the classes and functions that pickles have referred to.
-        imports: The modules that Python has begun to import.
+        imports: The modules that Python has begun to import, or that `import_module` was asked for.
         executed: The source files that were run as modules, other than by an import statement.
         globals: The valid hashes of each variable that plugins read, by ``module.name``.
         advisories: The libraries and secrets of the cached results that the run has used.

@@ -248,6 +248,11 @@ class Call:
         return set() if names and any(reach.prepares_imports for reach in self.reaches) else names
 
     @property
+    def computed_imports(self) -> list[Caveat]:
+        """A warning for each place where the code imports by a computed name."""
+        return [caveat for reach in self.reaches for caveat in reach.computed_imports]
+
+    @property
     def reaches_tensors(self) -> bool:
         return bool(self.has_tensors or [reach for reach in self.reaches if reach.has_tensors])
 
@@ -333,6 +338,7 @@ class DefaultKeys:
         self._current: tuple[Reach, str] | None = None
         self._choices: Choices | None = None
         self._reaches: Recent[object, Reach] = Recent(MAX_REACHES)
+        self._plugins = set[str]()
 
     def current(self) -> tuple[Reach, str]:
         """Return the function's up-to-date reach, and the code version that follows from it.
@@ -381,28 +387,48 @@ class DefaultKeys:
         reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
         return reading.fingerprint(value).digest
 
-    def note_globals(self, plugins: Sequence[str], call: Call, watch: Watch) -> Iterator[Caveat]:
-        """Record the variables that these source files read in modules which the program loads.
+    def with_plugins(self, call: Call, plugins: Iterable[str], filled: set[Any]) -> Call:
+        """Return a copy of a call that has run, with the reach of the function's plugins last.
+
+        Args:
+            call: The call.
+            plugins: The source files of the modules that the run has got by computed names. Those
+                of earlier runs count too, since the code may have kept them.
+            filled: The helpers under `functools.cache` that held results before the run.
+        """
+        self._plugins.update(plugins)
+        sources = tuple((path, content_of(path)) for path in sorted(self._plugins))
+        if (reach := self._reaches.get(sources)) is None or not reach.is_current():
+            root = [as_function(path, source) for path, source in sources]
+            self._reaches.put(sources, reach := reach_of(root, self._tracking, self._checkout))
+        for memo in reach.memo_options.keys() - filled:  # as `check_memos` does before a run
+            _memo_inputs[memo] = Recent(files.MAX_FILES)
+        call = copy(call)
+        call.reaches = [*call.reaches, reach]
+        return call
+
+    def note_globals(self, call: Call, watch: Watch) -> Iterator[Caveat]:
+        """Record the variables that a call `with_plugins` reads in the program's own modules.
 
         The variables are hashed after the run, which says nothing about one that the run may have
         changed. For such a variable this yields a warning, unless the key has it already. It also
-        yields the usual warnings about what the code reads and no hash covers.
+        yields the usual warnings about what the plugins read and no hash covers.
         """
-        reach = self._reaches.get(sources := tuple((path, content_of(path)) for path in plugins))
-        if reach is None or not reach.is_current():
-            root = [as_function(path, source) for path, source in sources]
-            self._reaches.put(sources, reach := reach_of(root, self._tracking, self._checkout))
+        *keyed, reach = call.reaches
         yield from reach.warnings
+        classes = {id(kind): f"{module_of(kind)}.{kind.__qualname__}" for kind in reach.kinds}
         for label, variable in reach.variables.items():
-            kind, _, qualified = label.partition(" ")
+            owner, name = variable.place
+            qualified = f"{classes[owner]}.{name}" if owner in classes else label.partition(" ")[2]
             module, path = _module_and_path(qualified)
             file = file_of(globals_in(module))
-            is_method = kind != "global" and variable.definitions
-            if not file or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
+            is_bound = hasattr(type(static_attribute(module, path)), "__get__")
+            is_method = is_bound and owner in classes
+            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
                 continue  # these count by their source, and by what its import has read
-            if not any(path[-1] in code.altered for code in (reach, *call.reaches)):
+            if not any(name in code.altered for code in call.reaches):
                 watch.globals[qualified] = [self._hash_global(qualified)]
-            elif not any(label in own.symbols for own in call.reaches):
+            elif not any(label in own.symbols for own in keyed):
                 yield Caveat(UNNOTICED, f"the {label}", "List that in depends_on=", qualified)
 
     def _settings(self, call: Call) -> dict[str, str]:
@@ -1109,5 +1135,6 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
 
 def _module_and_path(qualified: str) -> tuple[Any, list[str]]:
     """Split the name of a global or a class attribute into any loaded module, and the rest."""
-    module, *path = qualified.rsplit(".", 1 if qualified.rpartition(".")[0] in sys.modules else 2)
+    splits = (qualified.rsplit(".", dots) for dots in range(1, qualified.count(".") + 1))
+    module, *path = next((split for split in splits if split[0] in sys.modules), ["", qualified])
     return sys.modules.get(module), path

@@ -44,6 +44,7 @@ from tiercluster.memoize.code.origins import (
     is_users,
     is_users_package,
 )
+from tiercluster.memoize.hashing.fingerprints import MEMO
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT
@@ -144,6 +145,13 @@ def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
                 is_data = not (callable(known[name]) or globals_in(known[name]))
                 if is_data and (id(module) in held or script.get(name, script) is known[name]):
                     yield known, name
+
+
+def filled_memos() -> set[Any]:
+    """Return the functions under `functools.cache` in the user's modules that hold any result."""
+    modules = map(globals_in, filter(package_with, sys.modules.copy().values()))
+    held = (value for known in modules for value in list(known.values()))
+    return {value for value in held if type(value) is MEMO and value.cache_info().currsize}
 
 
 def _loaded_at(path: str, known: dict[str, Any]) -> int:
