@@ -204,7 +204,9 @@ def test_a_memo_that_the_program_has_filled_gets_a_warning_unless_it_is_cleared(
     if is_cleared:
         settings.cache_clear()
     assert (app.f(1), app.f(2)) == (1, 1)
-    assert caplog.text.count("call settings.cache_clear()") == len(caplog.messages) == 1 - is_cleared
+    assert (
+        caplog.text.count("call settings.cache_clear()") == len(caplog.messages) == 1 - is_cleared
+    )
 
 
 def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(

@@ -132,7 +132,10 @@ def calls_of(
 class BatchedCalls(CachedCalls):
     """The operations of a function under `Client.batched`."""
 
-    def _set_up(self, function: Callable[..., Any], caching: Caching) -> None:
+    def __init__(
+        self, api: Api, function: Callable[..., Any], caching: Caching, *rest: Any
+    ) -> None:
+        super().__init__(api, function, caching, *rest)
         assert caching.batching is not None
         self._batch_size, self._shows_progress, split, shared = caching.batching
         self._parameters = BatchParameters(function, self._keys.name, split, shared)

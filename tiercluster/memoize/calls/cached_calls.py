@@ -229,7 +229,6 @@ class CachedCalls:
         self.tracking = tracking_of(
             function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
         )
-        serializer = "" if caching.serializer is None else api.values.name
         self._keys = FunctionKeys(
             function,
             key=caching.key,
@@ -237,7 +236,7 @@ class CachedCalls:
             version=caching.version,
             tracking=self.tracking,
             home=caching.home,
-            serializer=serializer,
+            serializer="" if caching.serializer is None else api.values.name,
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
             watch=caching.watch,
             caveats=caveats,
@@ -260,8 +259,6 @@ class CachedCalls:
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
         persist = api.options.persist if caching.persist is None else caching.persist
-        given = Metadata(is_optional=True, persist=persist)
-        hashed = tuple(self.tracking.hash_by) if caching.previews else None
         self._variants = Variants(api, self._keys)
         results = Results(
             api=api,
@@ -269,15 +266,11 @@ class CachedCalls:
             trust=trust,
             explainer=self._explainer,
             variants=self._variants,
-            given=given,
-            hashed=hashed,
+            given=Metadata(is_optional=True, persist=persist),
+            hashed=tuple(self.tracking.hash_by) if caching.previews else None,
         )
         misses = CostlyMisses(self._explainer, self.caveats)
         self._decorated = Decorated(function, caching, results, misses)
-        self._set_up(function, caching)
-
-    def _set_up(self, function: Callable[..., Any], caching: Caching) -> None:
-        """Check and keep the options that only a subclass has."""
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that is slower; empty if it need not."""
@@ -359,7 +352,7 @@ class CachedCalls:
             yield from shielded(self.invalidate(args, kwargs), self.caveats, nothing)
         if result is not None:
             return result.value
-        return (yield Compute(partial(self._function, *args, **kwargs)))
+        return (yield from self._plain(args, kwargs))
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         payoff = self._payoff
@@ -498,12 +491,11 @@ class CachedCalls:
 
     def _counted(self, loader: CallLoader, began: float, outcome: Outcome) -> Any:
         """Count a hit if another caller computed the value, or else a miss. Return the value."""
+        call = loader.call
         if outcome.fate is Fate.FOUND:
-            self._hits.note(
-                self._catalog.start, loader.call.version, monotonic() - began, loader.call.key
-            )
+            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
         else:
-            self._count_miss(loader.call)
+            self._count_miss(call)
         return outcome.value
 
     def _count_miss(self, call: Call) -> None:
@@ -610,7 +602,7 @@ class CachedCalls:
             call = yield from self._if_checkable(self._derived_call(args, kwargs))
         if call is None:
             yield from self.invalidate(args, kwargs)
-            return (yield Compute(partial(self._function, *args, **kwargs)))
+            return (yield from self._plain(args, kwargs))
         note_files(call.keyed_paths)
         return (yield from self._recompute(call, deletes_group=bool(call.group)))
 

@@ -17,15 +17,7 @@ from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.recording import Recording
-from tiercluster.memoize.inputs.traces import (
-    MAX_CAVEATS,
-    MAX_KEPT,
-    Input,
-    Kind,
-    Root,
-    Surroundings,
-    Trace,
-)
+from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -84,7 +76,7 @@ class Run:
         self._modules = sys.modules.copy() if call.awaited_modules else {}
         self._filled = filled_memos() if call.computed_imports else set()
         self._workers = Workers()
-        self._caveats = list(default.check_memos(call, {}))
+        self._caveats = list(default.check_memos(call, guessed={}, seen={}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
         self._watch = Watch(leaves_out)
@@ -187,7 +179,7 @@ class Run:
             self._caveats += default.check_memos(whole, recording.guessed(), recording.seen())
             self._caveats += recording.caveats
         else:
-            self._caveats += default.check_memos(after, {})
+            self._caveats += default.check_memos(after, guessed={}, seen={})
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [

@@ -170,9 +170,8 @@ class Turn:
         If the function asks for the same key again, the inner call can then see that it would be
         waiting for itself.
         """
-        token = _enclosing_holds.set(
-            (*_enclosing_holds.get(), self.hold) if self.hold else _enclosing_holds.get()
-        )
+        outer = _enclosing_holds.get()
+        token = _enclosing_holds.set((*outer, self.hold) if self.hold else outer)
         try:
             yield
         finally:

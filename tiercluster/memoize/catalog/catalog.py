@@ -320,9 +320,8 @@ class Catalog:
             default_versions.update(record.version.encode() for record in records if record.version)
             patterns.update(record.pattern for record in records if not record.version)
             # Invalidating their tag would neither count these results nor free their space.
-            if tagged := [
-                record.key for record in records if not (record.version or record.pattern)
-            ]:
+            tagged = [record.key for record in records if not (record.version or record.pattern)]
+            if tagged:
                 yield (delete := DeleteOp(api.space.encode_keys(tagged)))
                 count += sum(delete.found)
                 on_keys(len(tagged))
@@ -482,7 +481,7 @@ def attachment_of(record: Record, left_s: float | None) -> Attachment:
 
     The result expires in ``left_s`` seconds, and the metadata somewhat later.
     """
-    key = _record_key(_start(record.namespace, f"{record.function}:"), record.key)
+    key = _record_key(_start_of(record), record.key)
     return Attachment(key, packed(record), _extended(left_s, record.kept_s))
 
 
@@ -504,6 +503,10 @@ def _hashed(name: str | bytes) -> str:
 @lru_cache
 def _start(namespace: bytes, prefix: str) -> str:
     return f"{scope_prefix(namespace)}{_hashed(prefix)}:"
+
+
+def _start_of(entry: Record | Uncached) -> str:
+    return _start(entry.namespace, f"{entry.function}:")
 
 
 def _record_key(start: str, key: Key) -> bytes:
@@ -555,8 +558,7 @@ def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
     record = unpacked(Record, data)
     if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
         return None
-    start = _start(record.namespace, f"{record.function}:")
-    return record if _record_key(start, record.key) == encoded_key else None
+    return record if _record_key(_start_of(record), record.key) == encoded_key else None
 
 
 def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
@@ -568,8 +570,7 @@ def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
     note = unpacked(Uncached, data)
     if note is None or note.namespace.startswith(b"\0"):
         return None
-    start = _start(note.namespace, f"{note.function}:")
-    return note if _key(start, "u") == encoded_key else None
+    return note if _key(_start_of(note), "u") == encoded_key else None
 
 
 def parse_count(encoded_key: bytes, data: bytes | None) -> int:

@@ -49,9 +49,8 @@ def path_in(text: str) -> DataPath | None:
     The files of installed libraries are left out, like the libraries' code.
     """
     for path in file_names_in([text]):
-        is_data = os_path.isfile(path) or (
-            os_path.splitext(path.rstrip("/"))[1] and os_path.isdir(path)
-        )
+        suffix = os_path.splitext(path.rstrip("/"))[1]
+        is_data = os_path.isfile(path) or (suffix and os_path.isdir(path))
         if is_data and not is_in_library(path):
             return DataPath(path)
     return None

@@ -256,10 +256,8 @@ class FileRules:
         search.add([value])
         if len(search.found) >= files.MAX_FILES:
             self._watch.is_incomplete = True
-        new = sorted(
-            {name for text, name in search.found if slashed(text) not in self._names.texts}
-        )
-        names = [name for name in new if not self._is_software(self._watch.absolute(name))]
+        new = {name for text, name in search.found if slashed(text) not in self._names.texts}
+        names = [name for name in sorted(new) if not self._is_software(self._watch.absolute(name))]
         self._add_group(None, names)
         for name in filter(is_specific, filter(os_path.isdir, names)):
             self._add_folder(name)

@@ -84,10 +84,8 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                 found[current] = DIRECTORY
                 if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
                     entered.add((status.st_dev, status.st_ino))
-                    names = sorted(
-                        name for name in os.listdir(current) if not _NO_DATA.fullmatch(name)
-                    )
-                    waiting += [os_path.join(current, name) for name in names]
+                    names = (name for name in os.listdir(current) if not _NO_DATA.fullmatch(name))
+                    waiting += [os_path.join(current, name) for name in sorted(names)]
         except (FileNotFoundError, NotADirectoryError, ValueError):
             continue
         except OSError as error:

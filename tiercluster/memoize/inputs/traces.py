@@ -284,9 +284,8 @@ class Surroundings(NamedTuple):
 
         ``thing`` is an absolute path, ``env:NAME`` or ``package:NAME``.
         """
-        return min(
-            (pattern for pattern in self.untracked if self._matches(thing, pattern)), default=""
-        )
+        matching = (pattern for pattern in self.untracked if self._matches(thing, pattern))
+        return min(matching, default="")
 
     def _matches(self, thing: str, pattern: str) -> bool:
         if thing.startswith("package:"):
@@ -342,9 +341,8 @@ class Surroundings(NamedTuple):
             case Kind.LINK:
                 state = self._target_of(self.path_of(wanted))
             case Kind.TREE:
-                state = Folder(self.path_of(wanted), self.untracked_by).state(
-                    os.fsdecode(wanted.pattern).split()
-                )
+                folder = Folder(self.path_of(wanted), self.untracked_by)
+                state = folder.state(os.fsdecode(wanted.pattern).split())
             case Kind.LISTING:
                 state = digest_of(self._listing(wanted).names())
             case Kind.GLOBAL:

@@ -91,7 +91,7 @@ CODE: Final = "its code"  # the answers of `DefaultKeys.slowest_input` that are 
 FILES: Final = "its files"
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
-_NONE: Mapping[str, bytes] = MappingProxyType({})
+_SHARED_INPUTS = ("environment ", "URL ")  # labels of inputs that any helper may have read
 _CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
 _UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
 _NO_FILE = "depends on the file {}, which does not exist"
@@ -233,9 +233,7 @@ class Call:
         whole.hashed = [hashed for call in calls for hashed in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
         whole.absent = [path for call in calls for path in call.absent]
-        whole.files = {
-            path: digest for call in reversed(calls) for path, digest in call.files.items()
-        }
+        whole.files = dict(file for call in reversed(calls) for file in call.files.items())
         return whole
 
     @property
@@ -863,11 +861,9 @@ class DefaultKeys:
         return chosen
 
     def _refusal_of_variable(self, error: UnknownVariable) -> NoKey:
-        return NoKey(
-            self._name,
-            f"its variable {error.name!r} has no key" if error.name else "it has no key",
-            f" ({error}). Give cached() hash_by= to say what identifies it",
-        )
+        why = f"its variable {error.name!r} has no key" if error.name else "it has no key"
+        remedy = "Give cached() hash_by= to say what identifies it"
+        return NoKey(self._name, why, f" ({error}). {remedy}")
 
     def _add_definitions(
         self, definitions: Mapping[str, Any], reaches: list[Reach], walked: dict[int, Reach]
@@ -936,7 +932,7 @@ class DefaultKeys:
         return found
 
     def check_memos(
-        self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes] = _NONE
+        self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes]
     ) -> Iterator[Caveat]:
         """Yield a warning for each `functools.cache` or `Load` that may hold an outdated value.
 
@@ -951,9 +947,7 @@ class DefaultKeys:
             seen: The states of the inputs that the run has read itself.
         """
         rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
-        shared = [
-            pair for pair in call.inputs.items() if pair[0].startswith(("environment ", "URL "))
-        ]
+        shared = [pair for pair in call.inputs.items() if pair[0].startswith(_SHARED_INPUTS)]
         for memo, digest in _memos_of(call):
             known = _memo_inputs.get(memo)
             is_helper = type(memo) is MEMO

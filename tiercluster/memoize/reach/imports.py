@@ -151,7 +151,8 @@ def filled_memos() -> set[Any]:
     """Return the functions under `functools.cache` in the user's modules that hold any result."""
     modules = map(globals_in, filter(package_with, sys.modules.copy().values()))
     held = (value for known in modules for value in list(known.values()))
-    return {value for value in held if type(value) is MEMO and value.cache_info().currsize}
+    memos: list[Any] = [value for value in held if type(value) is MEMO]
+    return {memo for memo in memos if memo.cache_info().currsize}
 
 
 def _loaded_at(path: str, known: dict[str, Any]) -> int:

@@ -555,13 +555,12 @@ class Reach:
     def named_by(self, text: str) -> Iterator[tuple[str, bytes]]:
         """Yield the label and the hash of each global that a query in an argument may name."""
         tracking = self.origin.tracking
+        checkout = self.origin.checkout
         for known, words in self.askers:
             for use in uses_in([text], words):
                 name = f"{module_name(known)}.{use.name}"
                 if use.name in known and not tracking.leaves_out(name, use.name):
-                    reading = Reading(
-                        Labels(), tracking.hash_by, self.origin.checkout, is_strict=False
-                    )
+                    reading = Reading(Labels(), tracking.hash_by, checkout, is_strict=False)
                     yield f"global {name}", reading.digest(known[use.name])
 
     def adds_only_constants(self, known: Sequence[Reach], older: Collection[int]) -> bool:
@@ -1042,15 +1041,13 @@ class _Walk:
         if variable.place not in self._reverted:
             return variable
         self._found.loads += change.loads
-        has_warning = any(
-            said.name == name and label in said.subject for said in self._found.warnings
-        )
+        warnings = self._found.warnings
+        has_warning = any(said.name == name and label in said.subject for said in warnings)
         if context.unknown is not Unknown.PASS and not (change.loads or has_warning):
             remedy = "A hit does not repeat that, so make the change in the caller"
             if change.is_in_place:
                 remedy += f". {advice_for_change(change.before.fingerprint, variable.fingerprint)}"
-            warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
-            self._found.warnings.append(warning)
+            warnings.append(Caveat(OWN_CHANGE, f"the {label}", remedy, name))
         return change.before._replace(address=variable.address, contents=variable.contents)
 
     def _used(

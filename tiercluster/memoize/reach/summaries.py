@@ -425,9 +425,8 @@ def _module_with(value: Any) -> str:
 def _compiles_itself(value: Any) -> bool:
     """Return whether a value is a NetworkX wrapper, which rewrites itself at its first call."""
     kind = type(value)
-    return kind.__name__ == "_dispatchable" or (
-        kind is FunctionType and "__argmap__" in vars(value)
-    )
+    is_argmap = kind is FunctionType and "__argmap__" in vars(value)
+    return is_argmap or kind.__name__ == "_dispatchable"
 
 
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
