@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import chdir
 from importlib import import_module, reload
 from typing import Any
 
@@ -96,6 +97,15 @@ def test_a_plugin_counts_that_a_library_has_loaded_for_another_function(project:
         assert (app.first(), app.f()) == (True, n)
 
 
+def test_a_loaded_module_counts_that_a_library_finds_by_a_string(project: Project) -> None:
+    load = "pydantic.TypeAdapter(pydantic.ImportString).validate_python(x)"
+    for n in (10, 20):
+        files = {"plugin.py": f"def apply(): return {n}"}
+        app = project.load(program("import pydantic", f"return {load}()"), files)
+        import_module("plugin")
+        assert app.f("plugin.apply") == n
+
+
 def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,16 +169,35 @@ def test_a_variable_counts_that_only_a_plugin_reads(
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("load", ["import_module", "MEMO"])
+@pytest.mark.parametrize(
+    "got",
+    [
+        "import_module(x[:0] + 'nigulp'[::-1]).apply",
+        "__import__(x).apply",
+        "locate('plugin.apply')",
+    ],
+)
 def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(
-    project: Project, load: str
+    project: Project, got: str
 ) -> None:
-    above = "from importlib import import_module\nMEMO = functools.cache(import_module)"
-    source = program(above, f"return {load}('nigulp'[::-1]).apply() + 0 * bool(import_module)")
-    for n, runs in ((1, 2), (2, 2), (1, 0)):
-        app = project.load(source, {"plugin.py": "def apply(): return N"})
+    above = "from importlib import import_module\nfrom pydoc import locate"
+    argument = "plugin" if "__" in got else "other"
+    for n, runs in ((1, 1), (2, 1), (1, 0)):
+        app = project.load(program(above, f"return {got}()"), {"plugin.py": "apply = lambda: N"})
         vars(import_module("plugin"))["N"] = n
-        assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, runs)
+        assert (app.f(argument), len(app.RUNS)) == (n, runs)
+
+
+def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
+    project: Project,
+) -> None:
+    plugin = "import subprocess\nlog = lambda: 'out.txt'\n"
+    plugin += "def apply(x): return subprocess.check_output(['cat', 'in.txt'], text=True)"
+    for read, written, runs in (("1", "", 1), ("1", "a", 0), ("22", "a", 1)):
+        files = {"plugin.py": plugin, "in.txt": read, "out.txt": written}
+        app = app_of(project, "import_module", files)
+        with chdir(project.checkout):
+            assert (app.f(), len(app.RUNS)) == (read, runs)
 
 
 def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) -> None:

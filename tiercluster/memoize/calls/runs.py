@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
@@ -12,20 +13,29 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.origins import file_of, globals_in, is_users
+from tiercluster.memoize.code.libraries import content_of
+from tiercluster.memoize.code.origins import globals_in, is_in_library, is_users
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
+from tiercluster.memoize.inputs.named_files import Names
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
-from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
+from tiercluster.memoize.keys.default_keys import (
+    Call,
+    DefaultKeys,
+    ImportedLate,
+    listed,
+    note_empty,
+)
 from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.reach import imports
 from tiercluster.memoize.reach.draws import may_run
-from tiercluster.memoize.reach.imports import Workers, filled_memos, loaded_sources
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
 from tiercluster.platforms.paths import os_path
+from tiercluster.values.classes import SCRIPT
 
 from .payoff import NOTICED_S
 
@@ -74,8 +84,8 @@ class Run:
         self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
         self._modules = sys.modules.copy() if call.awaited_modules else {}
-        self._filled = filled_memos() if call.computed_imports else set()
-        self._workers = Workers()
+        self._filled = imports.filled_memos() if call.computed_imports else set()
+        self._workers = imports.Workers()
         self._caveats = list(default.check_memos(call, guessed={}, seen={}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
@@ -171,7 +181,7 @@ class Run:
         inputs: list[tuple[Input, ...]] = [()] * max(len(items), 1)
         secrets: dict[str, str] = {}
         if self._call.is_watched:
-            whole = self._with_loaded(after)
+            whole = self._with_loaded(after, items)
             names = default.names_of(whole, (*items, *self._settings()))
             recording = Recording(self._watch, names, surroundings, after.files)
             inputs = yield FileWork(partial(recording.inputs, result, items))
@@ -197,29 +207,54 @@ class Run:
             packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
         return [packed[of_item] for of_item in inputs]
 
-    def _with_loaded(self, call: Call) -> Call:
+    def _with_loaded(self, call: Call, items: Sequence[Any]) -> Call:
         """Record the plugins and the settings of API clients that this run may have reused.
 
         Returns:
-            The call, whose reaches now end with that of its plugins, if it may have any.
+            The call, `_with_plugins` if it may have any.
         """
         earlier = set[str]()
         for reach in call.reaches:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
-        if executed or call.computed_imports:
-            sources = loaded_sources(executed, call.has_source_of)
-            readers |= dict.fromkeys(sources | loaded_by((), [IMPORTS]), Reader.USER)
-            asked = {file_of(globals_in(sys.modules.get(name))) for name in [*self._watch.imports]}
-            plugins = [path for path in sources if path in asked or LOADED_BY_RUNS.get(path)]
-            call = self._default.with_plugins(call, plugins, self._filled)
-            self._caveats += self._default.unanswered(self._default.note_globals(call, self._watch))
+        if executed or call.computed_imports or self._has_resolved_a_string(call, items):
+            sources = imports.loaded_sources(executed, call.has_source_of)
+            script = imports.files_behind({SCRIPT} & self._watch.imports)
+            readers |= dict.fromkeys(sources | script | loaded_by((), [IMPORTS]), Reader.USER)
+            call = self._with_plugins(call, sources, self._default.names_of(call, items))
         for name, reader in readers.items():
             if os_path.isabs(name):
                 self._watch.note_read(name, reader)
             else:
                 self._watch.note_variable(name, os.environ.get(name), reader)
+        return call
+
+    def _has_resolved_a_string(self, call: Call, items: Sequence[Any]) -> bool:
+        """Return whether the run has asked for the user's code behind a string such as ``a.Net``."""
+        texts = self._default.names_of(call, items).texts if self._watch.imports else ()
+        asked = (text for text in texts if _package_in(text) in self._watch.imports)
+        return not all(map(is_in_library, imports.files_behind(asked)))
+
+    def _with_plugins(self, call: Call, sources: set[str], names: Names) -> Call:
+        """Record the variables that plugins read, and return the call with their code in its reach.
+
+        The plugins are the modules that runs have loaded, and those that this one has asked for. A
+        loader may have kept a module, so it also counts if an argument or a dotted string names it.
+
+        Variables count wherever a plugin reads them. Files count only in the definitions that the
+        call names, since another function of the plugin may write one after each call.
+        """
+        default = self._default
+        dotted = (text for text in names.written if "." in text)
+        asked = imports.files_behind((*self._watch.imports, *names.given, *dotted))
+        words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
+        plugins = (path for path in sources if path in asked or LOADED_BY_RUNS.get(path))
+        named = {path: imports.source_naming(path, words) for path in plugins}
+        whole = default.with_plugins(call, {path: content_of(path) + named[path] for path in named})
+        self._caveats += default.unanswered(default.note_globals(whole, self._watch))
+        call = default.with_plugins(call, {path: named[path] for path in asked & {*named} or named})
+        note_empty(call.reaches[-1].memo_options.keys() - self._filled)
         return call
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
@@ -239,6 +274,11 @@ class Run:
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
+
+
+def _package_in(text: str) -> str | None:
+    """Return the first part of a dotted name; None for a text without a dot or colon."""
+    return found[1] if (found := re.match(r"(\w+)[.:]", text)) else None
 
 
 def _unseeded_generators(call: Call) -> list[str]:

@@ -31,7 +31,6 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
 from tiercluster.memoize.caveats import UNNOTICED, Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
-from tiercluster.memoize.code.libraries import content_of
 from tiercluster.memoize.code.origins import (
     checkout_of,
     directories_of,
@@ -63,7 +62,7 @@ from tiercluster.memoize.inputs.named_files import Names
 from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import LOADED_BY_RUNS, Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
-from tiercluster.memoize.reach.imports import as_function, import_ahead
+from tiercluster.memoize.reach.imports import as_function, import_ahead, module_and_path
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
@@ -336,7 +335,6 @@ class DefaultKeys:
         self._current: tuple[Reach, str] | None = None
         self._choices: Choices | None = None
         self._reaches: Recent[object, Reach] = Recent(MAX_REACHES)
-        self._plugins = set[str]()
 
     def current(self) -> tuple[Reach, str]:
         """Return the function's up-to-date reach, and the code version that follows from it.
@@ -378,29 +376,19 @@ class DefaultKeys:
 
     def _hash_global(self, qualified: str) -> bytes:
         """Return the hash of a global or a class attribute, given its dotted name."""
-        if (value := static_attribute(*_module_and_path(qualified))) is MISSING:
+        if (value := static_attribute(*module_and_path(qualified))) is MISSING:
             return files.ABSENT
         if type(value) is FunctionType:  # its source does not show the values that it holds
             value = value, value.__defaults__, value.__kwdefaults__, closure_of(value)
         reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
         return reading.fingerprint(value).digest
 
-    def with_plugins(self, call: Call, plugins: Iterable[str], filled: set[Any]) -> Call:
-        """Return a copy of a call that has run, with the reach of the function's plugins last.
-
-        Args:
-            call: The call.
-            plugins: The source files of the modules that the run has got by computed names. Those
-                of earlier runs count too, since the code may have kept them.
-            filled: The helpers under `functools.cache` that held results before the run.
-        """
-        self._plugins.update(plugins)
-        sources = tuple((path, content_of(path)) for path in sorted(self._plugins))
-        if (reach := self._reaches.get(sources)) is None or not reach.is_current():
-            root = [as_function(path, source) for path, source in sources]
-            self._reaches.put(sources, reach := reach_of(root, self._tracking, self._checkout))
-        for memo in reach.memo_options.keys() - filled:  # as `check_memos` does before a run
-            _memo_inputs[memo] = Recent(files.MAX_FILES)
+    def with_plugins(self, call: Call, sources: Mapping[str, bytes]) -> Call:
+        """Return a copy of a call whose last reach is that of this source code, given by path."""
+        key = tuple(sorted(sources.items()))
+        if (reach := self._reaches.get(key)) is None or not reach.is_current():
+            root = [as_function(path, source) for path, source in key]
+            self._reaches.put(key, reach := reach_of(root, self._tracking, self._checkout))
         call = copy(call)
         call.reaches = [*call.reaches, reach]
         return call
@@ -418,7 +406,7 @@ class DefaultKeys:
         for label, variable in reach.variables.items():
             owner, name = variable.place
             qualified = f"{classes[owner]}.{name}" if owner in classes else label.partition(" ")[2]
-            module, path = _module_and_path(qualified)
+            module, path = module_and_path(qualified)
             file = file_of(globals_in(module))
             is_bound = hasattr(type(static_attribute(module, path)), "__get__")
             is_method = is_bound and owner in classes
@@ -1083,6 +1071,11 @@ class DefaultKeys:
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
 
 
+def note_empty(memos: Iterable[Any]) -> None:
+    """Tell `check_memos` that these helpers were empty when the latest run began."""
+    _memo_inputs.update({memo: Recent(files.MAX_FILES) for memo in memos})
+
+
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:
     """Yield what a call may have loaded earlier, each with the hash of the code that loads it."""
     for reach in (*call.reaches, *(reach for reach in call.reaches_after if reach.loads)):
@@ -1125,10 +1118,3 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
         return False
     is_named = any(f"{path}/".startswith(f"{absent}/") for absent in before.absent)
     return is_named or (after.files[path] == files.DIRECTORY and bool(watch.written))
-
-
-def _module_and_path(qualified: str) -> tuple[Any, list[str]]:
-    """Split the name of a global or a class attribute into any loaded module, and the rest."""
-    splits = (qualified.rsplit(".", dots) for dots in range(1, qualified.count(".") + 1))
-    module, *path = next((split for split in splits if split[0] in sys.modules), ["", qualified])
-    return sys.modules.get(module), path

@@ -115,18 +115,41 @@ def loaded_sources(executed: Iterable[str], is_keyed: Callable[[str], bool]) -> 
     return found
 
 
-def as_function(path: str, source: bytes) -> FunctionType | None:
-    """Return a function whose body is a module's source, only to be walked; None if invalid."""
+def module_and_path(qualified: str) -> tuple[Any, list[str]]:
+    """Split a dotted name into the innermost loaded module, or None, and the remaining names."""
+    splits = (qualified.rsplit(".", dots) for dots in range(1, qualified.count(".") + 1))
+    module, *path = next((split for split in splits if split[0] in sys.modules), ["", qualified])
+    return sys.modules.get(module), path
+
+
+def files_behind(names: Iterable[str]) -> set[str]:
+    """Return the files of the loaded modules that names such as ``a.b`` or ``a.b:Net`` lead to."""
+    splits = (module_and_path(f"{name}.__name__".replace(":", ".")) for name in names)
+    modules = (globals_in(module) for module, path in splits if path[0] in globals_in(module))
+    return set(filter(None, map(file_of, modules)))
+
+
+def source_naming(path: str, words: set[str]) -> bytes:
+    """Return source code that uses those functions and classes of a module that are in words."""
+    known = _globals_at(path)
+    return "\n".join(["", *sorted(word for word in words if callable(known.get(word)))]).encode()
+
+
+def _globals_at(path: str) -> dict[str, Any]:
     modules = map(globals_in, list(sys.modules.values()))
     unlisted = {"__name__": path, "__file__": path}  # `runpy` leaves no module
-    known = next((known for known in modules if known.get("__file__") == path), unlisted)
+    return next((known for known in modules if known.get("__file__") == path), unlisted)
+
+
+def as_function(path: str, source: bytes) -> FunctionType | None:
+    """Return a function whose body is a module's source, only to be walked; None if invalid."""
     # An import skips the block under ``if __name__ == "__main__":``.
     source = re.sub(rb"(?m)^if __name__ *==.*(\n([ \t\r#].*)?$)*", b"", source)
     with suppress(SyntaxError, ValueError):
         # A walk follows names, so ``import *`` becomes an import of all that the code uses.
         used = ", ".join(["__name__", *analyze(compile(source, path, "exec")).words])
         source = re.sub(rb"\bimport *\*", f"import {used}".encode(), source)
-        return FunctionType(compile(source, path, "exec"), known)
+        return FunctionType(compile(source, path, "exec"), _globals_at(path))
     return None
 
 
