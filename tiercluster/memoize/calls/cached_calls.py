@@ -290,9 +290,8 @@ class CachedCalls:
         for home in homes:
             if home not in self._former:
                 caching = replace(self._caching, home=home)
-                self._former[home] = type(self)(
-                    self._client_api, self._function, caching, self._hits, self.caveats
-                )
+                shared = self._hits, self.caveats
+                self._former[home] = type(self)(self._client_api, self._function, caching, *shared)
         return [self._former[home] for home in homes]
 
     def _invalidate_former(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[bool]:

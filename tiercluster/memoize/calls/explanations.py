@@ -350,9 +350,8 @@ def _is_secret_name(name: str) -> bool:
 
 def _names_secret(items: Sequence[Any]) -> bool:
     """Return whether an item names a secret that follows it, as in ``["--password", text]``."""
-    return any(
-        type(item) is str and _SECRET_NAME().search(item[:MAX_VALUE_CHARS]) for item in items[:-1]
-    )
+    texts = (item[:MAX_VALUE_CHARS] for item in items[:-1] if type(item) is str)
+    return any(map(_SECRET_NAME().search, texts))
 
 
 def _short(value: Any, hashed: tuple[type, ...]) -> str:

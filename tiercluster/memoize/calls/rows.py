@@ -132,9 +132,8 @@ def _counts(records: Sequence[Any]) -> bool:
     """Return whether some field numbers the records consecutively, from 0 or 1."""
     fields = zip(*(list(_fields(record)) for record in records), strict=False)
     numbers = [list(field) for field in fields if {*map(type, field)} == {int}]
-    return any(
-        field == [*range(start, start + len(records))] for field in numbers for start in (0, 1)
-    )
+    positions = [[*range(start, start + len(records))] for start in (0, 1)]
+    return any(field in positions for field in numbers)
 
 
 def _fields(record: Any, levels: int = 2) -> Iterator[Any]:

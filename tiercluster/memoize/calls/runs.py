@@ -231,7 +231,7 @@ class Run:
         return call
 
     def _has_resolved_a_string(self, call: Call, items: Sequence[Any]) -> bool:
-        """Return whether the run has asked for the user's code behind a string such as ``a.Net``."""
+        """Return whether the run has asked for the user's code behind a string like ``a.Net``."""
         texts = self._default.names_of(call, items).texts if self._watch.imports else ()
         asked = (text for text in texts if _package_in(text) in self._watch.imports)
         return not all(map(is_in_library, imports.files_behind(asked)))

@@ -551,7 +551,6 @@ def single_flight_lock(lock: bool | Duration | None) -> SingleFlightLock | None:
         return RENEWED_LOCK
     lock_s = duration_argument("lock", lock)
     if not MIN_SINGLE_FLIGHT_LOCK_S <= lock_s <= MAX_HOLD_S:
-        raise ValueError(
-            f"lock must be True or {MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s, not {lock!r}"
-        )
+        limits = f"{MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s"
+        raise ValueError(f"lock must be True or {limits}, not {lock!r}")
     return SingleFlightLock(float(lock_s), is_renewed=False)

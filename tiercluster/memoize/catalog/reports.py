@@ -183,9 +183,8 @@ class Table(list[R]):
 
 def summary_html(kind: str, name: str, facts: Mapping[str, object]) -> str:
     """Return an HTML table of facts about one object, for display in a notebook."""
-    return _html(
-        (kind, kind), [(kind, name), *((label, str(fact)) for label, fact in facts.items())]
-    )
+    rows = [(label, str(fact)) for label, fact in facts.items()]
+    return _html((kind, kind), [(kind, name), *rows])
 
 
 def _html(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:

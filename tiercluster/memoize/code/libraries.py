@@ -133,10 +133,8 @@ def _names_in(record: str) -> bytes:
 
 
 def _version_in(record: str) -> str:
-    metadata = (
-        content_of(record, "METADATA") or content_of(record, "PKG-INFO") or content_of(record)
-    )
-    found = re.search(rb"(?m)^Version: *(\S+)", metadata)
+    metadata = content_of(record, "METADATA") or content_of(record, "PKG-INFO")
+    found = re.search(rb"(?m)^Version: *(\S+)", metadata or content_of(record))
     return os.fsdecode(found[1]) if found else Path(record).stem.partition("-")[2]
 
 

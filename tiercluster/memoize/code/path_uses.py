@@ -85,9 +85,8 @@ class _Function:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
         while True:
             after = self._steps[at + 1]
-            if after[:2] != ("BINARY_OP", "/") and not (
-                after.name in _CALLS and at in self._in_joins
-            ):
+            is_in_join = after.name in _CALLS and at in self._in_joins
+            if after[:2] != ("BINARY_OP", "/") and not is_in_join:
                 return at
             at += 1
 

@@ -102,9 +102,8 @@ def names_in_library(kind: type) -> frozenset[str]:
     found = {name for base in bases for name in vars(base)}
     for base in bases:
         for code in _methods_of(base):
-            found.update(
-                code.co_names, (constant for constant in code.co_consts if type(constant) is str)
-            )
+            strings = (constant for constant in code.co_consts if type(constant) is str)
+            found.update(code.co_names, strings)
     return frozenset(found)
 
 

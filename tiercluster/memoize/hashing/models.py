@@ -120,9 +120,8 @@ def _module(module: Any) -> State:
     """Return the attributes of a module of PyTorch, without its many empty tables of hooks."""
     held = attributes(module)
     if hooks := held.get("_forward_hooks"):
-        held["_forward_hooks"] = {
-            key: hook for key, hook in hooks.items() if module_of(hook) not in COLLECTING_HOOKS
-        }
+        kept = (key for key in hooks if module_of(hooks[key]) not in COLLECTING_HOOKS)
+        held["_forward_hooks"] = {key: hooks[key] for key in kept}
     names = held.keys() - filterfalse(held.get, _tables_of_module())
     return State({name: held[name] for name in sorted(names)})
 

@@ -208,9 +208,8 @@ def _reduced(value: Any) -> State:
     """Return an object's state through the pickle protocol, ignoring the user's overrides."""
     kind: type = type(value)
     base = native_base(kind)
-    theirs: Any = next(
-        parent for parent in kind.__mro__ if issubclass(parent, base) and not is_users(parent)
-    )
+    derived = (parent for parent in kind.__mro__ if issubclass(parent, base))
+    theirs: Any = next(parent for parent in derived if not is_users(parent))
     if not _is_pickled_its_own_way(theirs):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")

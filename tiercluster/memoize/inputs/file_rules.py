@@ -127,9 +127,8 @@ class FileRules:
         """Return whether no rule has considered a file or folder."""
         path = self.path_of(name)
         is_passed_over = kind_of(name) in self._picked_kinds.get(os_path.dirname(path), ())
-        is_used = (
-            self._watch.absolute(name) in self._opened_or_above or path in self._written_directories
-        )
+        is_opened = self._watch.absolute(name) in self._opened_or_above
+        is_used = is_opened or path in self._written_directories
         return self._counts(path) and not (is_passed_over or is_used or self._is_output(path))
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------

@@ -377,9 +377,7 @@ class KeyTemplate(Formatter):
     def pattern(self, suffix: str) -> KeyPattern | None:
         """Return a pattern for this template's keys; None if `clear` cannot go by one."""
         glob = "*".join(map(escaped, ["", *self._texts[1:]])) + escaped(suffix)
-        pattern = KeyPattern(
-            encode_text(self.head), encode_text(glob), encode_text(self._separators)
-        )
+        pattern = KeyPattern(*map(encode_text, (self.head, glob, self._separators)))
         return pattern if self.is_distinct and pattern.is_valid else None
 
     def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:

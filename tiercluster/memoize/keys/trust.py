@@ -275,17 +275,15 @@ class _Named:
         self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
         self._names = default.names_of(call, ())
-        asked = {
-            os.fsdecode(recorded.name) for recorded in inputs if recorded.kind is Kind.VARIABLE
-        }
+        variables = (recorded for recorded in inputs if recorded.kind is Kind.VARIABLE)
+        asked = {os.fsdecode(variable.name) for variable in variables}
         self._variables = self._named_among(asked) if asked else asked
         if settings := list(filter(environment.may_be_named, self._variables)):
             self._names = default.names_of(call, list(map(os.getenv, settings)))
         self._spellings = self._names.spellings()
         # As in the command "sort data/a.txt".
-        self._spellings |= {
-            word for text in self._spellings for word in text.split() if "." in word
-        }
+        words = [word for text in self._spellings for word in text.split()]
+        self._spellings.update(word for word in words if "." in word)
         self._segments = {part for text in self._spellings for part in text.split("/")}
         self._segments.update(("", os.curdir, os.pardir), files.working_directory().split("/"))
         self._listed: set[str] = set()
@@ -402,9 +400,8 @@ class _Named:
         name = os.fsdecode(recorded.name)
         whole = os_path.join(files.working_directory(), self._surroundings.path_of(recorded))
         path = os_path.normpath(re.sub("^/+", "/", whole))
-        is_direct = (
-            "\0" not in name and name in ("", os_path.normpath(name)) and not is_remote(name)
-        )
+        is_normal = "\0" not in name and name in ("", os_path.normpath(name))
+        is_direct = is_normal and not is_remote(name)
         return path if is_direct and not files.is_of_kernel(f"{path}/") else ""
 
     def _is_named(self, recorded: Input, path: str) -> bool:
@@ -423,9 +420,8 @@ class _Named:
 
     @cached_property
     def _templates(self) -> list[str]:
-        return [
-            segment.replace("{}", "*") for segment in self._segments if _TEMPLATE.fullmatch(segment)
-        ]
+        templates = filter(_TEMPLATE.fullmatch, self._segments)
+        return [template.replace("{}", "*") for template in templates]
 
     @cached_property
     def _patterns(self) -> set[str]:

@@ -333,9 +333,8 @@ def _converts_its_contents(kind: type) -> bool:
     Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
     """
     base = native_base(kind)
-    own = {
-        name for ancestor in kind.__mro__ if ancestor not in base.__mro__ for name in vars(ancestor)
-    }
+    added = (ancestor for ancestor in kind.__mro__ if ancestor not in base.__mro__)
+    own = {name for ancestor in added for name in vars(ancestor)}
     has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
     if base not in _BUILT_IN or not is_users(kind) or has_hooks or kind in copyreg.dispatch_table:
         return False
@@ -456,9 +455,8 @@ def _packages_of(kind: type) -> frozenset[str]:
 def _fields_of(kind: type) -> list[str]:
     defined = definitions(kind)
     declared = (defined.get(name) for name in _FIELDS)
-    return [
-        str(name) for fields in declared if type(fields) in (dict, tuple) for name in fields or ()
-    ]
+    listed = (fields for fields in declared if type(fields) in (dict, tuple))
+    return [str(name) for fields in listed for name in fields or ()]
 
 
 def _full_name(kind: type) -> str:

@@ -67,6 +67,5 @@ def _is_jitter(draw: Use, code: CodeType) -> bool:
     pauses = [statement for statement in statements if "sleep" in statement.words]
     lengths = {word for pause in pauses for word in pause.words}
     drawing = [statement for statement in statements if draw in statement.uses]
-    return bool(drawing) and all(
-        statement in pauses or statement.variable in lengths for statement in drawing
-    )
+    only_pause = (statement in pauses or statement.variable in lengths for statement in drawing)
+    return bool(drawing) and all(only_pause)

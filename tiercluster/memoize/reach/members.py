@@ -118,9 +118,8 @@ def member_content(member: Any) -> Any:
     if kind is partialmethod:
         return kind, member.func, member.args, member.keywords
     if kind is singledispatchmethod:
-        return kind, {
-            of: member_content(overload) for of, overload in member.dispatcher.registry.items()
-        }
+        overloads = member.dispatcher.registry
+        return kind, {of: member_content(overload) for of, overload in overloads.items()}
     return member
 
 
@@ -154,9 +153,8 @@ def declared_fields(kind: type) -> list[Any]:
             found.append(
                 {n: value for n, value in options if n[0] != "_" and type(value) is not unset}
             )
-    found += [
-        (name, type_structure(hint)) for name, hint in held.get("__pydantic_fields__", {}).items()
-    ]
+    fields = held.get("__pydantic_fields__", {})
+    found += [(name, type_structure(hint)) for name, hint in fields.items()]
     found += [attributes(value) for value in held.get("__private_attributes__", {}).values()]
     if "__pydantic_decorators__" in held:
         groups = attributes(held["__pydantic_decorators__"]).values()

@@ -197,9 +197,8 @@ class Summary:
         if base not in (tuple, frozenset):
             for view in views:
                 self.guards.contents(view)
-        entries = [
-            entry for entry in zip(*map(list, views), strict=False) if not self._is_overload(*entry)
-        ]
+        rows = zip(*map(list, views), strict=False)
+        entries = [entry for entry in rows if not self._is_overload(*entry)]
         # A private object's table may be filled from a set, or gain empty rows as it is read.
         is_unordered = base is dict and self._is_inside_private(name)
         if is_unordered and type(value) is defaultdict:

@@ -131,6 +131,5 @@ def _only_acts(code: CodeType) -> bool:
 @lru_cache(MAX_CLASSES)
 def _called_methods(code: CodeType) -> frozenset[str]:
     steps = _instructions(code)
-    return frozenset(
-        step.argval for step in steps if step.opname == "LOAD_METHOD" or "NULL|self" in step.argrepr
-    )
+    loads = (step for step in steps if step.opname == "LOAD_METHOD" or "NULL|self" in step.argrepr)
+    return frozenset(load.argval for load in loads)
