@@ -218,7 +218,8 @@ class Run:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
-        if executed or call.computed_imports or self._has_resolved_a_string(call, items):
+        is_resolved = self._watch.imports and self._has_resolved_a_string(call, items)
+        if executed or is_resolved or call.computed_imports:
             sources = imports.loaded_sources(executed, call.has_source_of)
             script = imports.files_behind({SCRIPT} & self._watch.imports)
             readers |= dict.fromkeys(sources | script | loaded_by((), [IMPORTS]), Reader.USER)
@@ -232,7 +233,7 @@ class Run:
 
     def _has_resolved_a_string(self, call: Call, items: Sequence[Any]) -> bool:
         """Return whether the run has asked for the user's code behind a string like ``a.Net``."""
-        texts = self._default.names_of(call, items).texts if self._watch.imports else ()
+        texts = self._default.names_of(call, items).texts
         asked = (text for text in texts if _package_in(text) in self._watch.imports)
         return not all(map(is_in_library, imports.files_behind(asked)))
 

@@ -268,6 +268,8 @@ class Names:
             )
             existing = map(os_path.normpath, filter(os_path.isdir, islice(below, MAX_SEARCHED)))
             newest = [path for path in dict.fromkeys(existing) if path not in found]
+            if not newest:
+                break
             found |= dict.fromkeys(newest)
         return list(found)
 

@@ -19,6 +19,7 @@ from copy import copy
 from functools import partial
 from importlib import import_module
 from inspect import Parameter
+from itertools import chain
 from operator import attrgetter
 from pathlib import PurePath
 from types import FunctionType, MappingProxyType
@@ -241,13 +242,13 @@ class Call:
 
         The set is empty if importing them before the function runs would be unsafe.
         """
-        names = {name for reach in self.reaches for name in reach.unimported}
+        names = set[str]().union(*map(attrgetter("unimported"), self.reaches))
         return set() if names and any(reach.prepares_imports for reach in self.reaches) else names
 
     @property
     def computed_imports(self) -> list[Caveat]:
         """A warning for each place where the code imports by a computed name."""
-        return [caveat for reach in self.reaches for caveat in reach.computed_imports]
+        return [*chain.from_iterable(map(attrgetter("computed_imports"), self.reaches))]
 
     @property
     def reaches_tensors(self) -> bool:
@@ -446,7 +447,7 @@ class DefaultKeys:
             others: Further values to search, such as the items of a batch.
         """
         code = getattr(innermost(self.function), "__code__", None)
-        packages = {path for reach in call.reaches for path in reach.directories}
+        packages = set[str]().union(*map(attrgetter("directories"), call.reaches))
         written = set[str]().union(*map(attrgetter("strings"), call.reaches))
         for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
             packages.update(directories_of(package))
@@ -934,8 +935,6 @@ class DefaultKeys:
                 helper had cached them.
             seen: The states of the inputs that the run has read itself.
         """
-        rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
-        shared = [pair for pair in call.inputs.items() if pair[0].startswith(_SHARED_INPUTS)]
         for memo, digest in _memos_of(call):
             known = _memo_inputs.get(memo)
             is_helper = type(memo) is MEMO
@@ -945,6 +944,8 @@ class DefaultKeys:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
             for thing, state in seen.items():
                 known.put(thing, state)
+            rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
+            shared = [pair for pair in call.inputs.items() if pair[0].startswith(_SHARED_INPUTS)]
             # Without a hash of the helper's own code, any change of this function's may matter.
             code = (rules, digest) if digest else (self._prefix, call.reaches[0].digest)
             for source, now in (code, *call.files.items(), *shared, *guessed.items()):
@@ -1078,7 +1079,7 @@ def note_empty(memos: Iterable[Any]) -> None:
 
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:
     """Yield what a call may have loaded earlier, each with the hash of the code that loads it."""
-    for reach in (*call.reaches, *(reach for reach in call.reaches_after if reach.loads)):
+    for reach in (*call.reaches, *filter(attrgetter("loads"), call.reaches_after)):
         yield from reach.memos.items()
     for fill in call.loads:
         classes = (reach for reach in call.reaches if reach.origin.is_argument)
