@@ -185,9 +185,13 @@ class FullNode(ExitStack):
                     kind, self._rid, self._version, 0, b"12345678", False, fields, body
                 )
                 send(encode_request(request))
-                while (reply := decode_reply(receive())).rid != self._rid:
+                while True:
+                    reply = decode_reply(receive())
+                    if reply.status is Status.WAITING:  # only a sign of life; the answer follows
+                        continue
+                    if reply.rid == self._rid:
+                        return reply
                     assert reply.status is Status.OK, reply.fields  # else it was not decoded
-                return reply
 
             yield ask
 
