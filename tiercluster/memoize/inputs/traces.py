@@ -34,12 +34,12 @@ from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
 
-from . import doubles, environment, files, watching
+from . import doubles, environment, files
 from .depends_on import NoValidator
 from .files import Listing
 from .folders import Folder
 from .held_names import strings_in
-from .watching import Reader
+from .watching import Reader, Watch, is_watched, watches_of_file, watches_of_variable
 
 STATE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
@@ -398,39 +398,38 @@ class Surroundings(NamedTuple):
 
     def pass_on(self, inputs: Sequence[Input]) -> None:
         """Report these inputs to the cached functions that are running around this call."""
-        if not watching.is_watched():
+        if not is_watched():
             return
         for recorded in inputs:
             name = self.path_of(recorded)
-            match recorded.kind:
-                case Kind.FILE | Kind.OUTLINE:
-                    watching.note_files([name])
-                case Kind.OUTPUT:
-                    for watch in watching.watches_of_file(name):
-                        watch.note_write(name, Reader.USER)
-                case Kind.LINK | Kind.PRESENCE:
-                    for watch in watching.watches_of_file(name):
-                        watch.note_lookup(name, "link" if recorded.kind is Kind.LINK else "present")
-                case Kind.TREE:
-                    for watch in watching.watches_of_file(name):
-                        watch.note_folder(name, os.fsdecode(recorded.pattern))
-                case Kind.LISTING:
-                    for watch in watching.watches_of_file(name):
-                        watch.note_listing(self._listing(recorded), Reader.USER)
-                case Kind.GLOBAL:
-                    for watch in watching.watches_of_variable(name):
-                        watch.globals[name] = recorded.states
-                case Kind.VARIABLE:
-                    for watch in watching.watches_of_variable(name):
-                        watch.note_variable(name, os.environ.get(name), Reader.USER)
-                case Kind.SETTINGS:
-                    watching.note_copy()
-                case Kind.DOUBLE:  # each run lists them itself
-                    pass
-                case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
-                    pass
-                case _:
-                    assert_never(recorded.kind)
+            watches = watches_of_file if recorded.kind in ON_DISK else watches_of_variable
+            for watch in watches(name):
+                self._note(watch, recorded, name)
+
+    def _note(self, watch: Watch, recorded: Input, name: str) -> None:
+        match recorded.kind:
+            case Kind.FILE | Kind.OUTLINE:
+                watch.note_read(name, Reader.USER)
+            case Kind.OUTPUT:
+                watch.note_write(name, Reader.USER)
+            case Kind.LINK | Kind.PRESENCE:
+                watch.note_lookup(name, "link" if recorded.kind is Kind.LINK else "present")
+            case Kind.TREE:
+                watch.note_folder(name, os.fsdecode(recorded.pattern))
+            case Kind.LISTING:
+                watch.note_listing(self._listing(recorded), Reader.USER)
+            case Kind.GLOBAL:
+                watch.globals[name] = recorded.states
+            case Kind.VARIABLE:
+                watch.note_variable(name, os.environ.get(name), Reader.USER)
+            case Kind.SETTINGS:  # the call has iterated over `os.environ`
+                watch.copied = watch.copied or set()
+            case Kind.DOUBLE:  # each run lists them itself
+                pass
+            case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
+                pass
+            case _:
+                assert_never(recorded.kind)
 
 
 ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
