@@ -39,8 +39,9 @@ from tiercluster.memoize.code.origins import (
     label_script_class,
     label_script_classes,
     script_of,
+    signature_of,
 )
-from tiercluster.memoize.keys.arguments import is_generator, require_class, signature_of
+from tiercluster.memoize.keys.arguments import is_generator, require_class
 from tiercluster.memoize.reach.reach import Tracked, Tracking
 from tiercluster.operations.steps import Compute
 from tiercluster.values.classes import SCRIPT, derives_from, module_of

@@ -21,7 +21,8 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import TOO_DEEP, FunctionFailed
 from tiercluster.memoize.calls.cached_calls import CachedCalls, UncachedCalls
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.keys.arguments import fits, signature_of
+from tiercluster.memoize.code.origins import signature_of
+from tiercluster.memoize.keys.arguments import fits
 from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.values.classes import Scope, current_scope
 

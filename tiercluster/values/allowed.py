@@ -108,7 +108,7 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
     stores = [name for name, definition in defined.items() if _is_storage(definition)]
     assigned = [*_assigned_names(kind), *(f"_{name}" for name in fields)]
     own = [*fields, *stores, *(name for name in assigned if not _is_code(defined.get(name)))]
-    known = {name for name in own if not _is_special(name)}
+    known = {name for name in own if not is_special(name)}
     known.update((_FIELDS_SET, _EXTRA, _PRIVATE) if is_model else ())
 
     def check(states: States) -> None:
@@ -129,7 +129,7 @@ def _check_models(kind: Any, states: States) -> None:
     for values in states:
         if (extra := values.get(_EXTRA)) is not None:
             for name in exactly(dict, extra):
-                if _is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
+                if is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
                     raise _not_allowed(kind, name)
         if (private := values.get(_PRIVATE)) is not None:
             for name in exactly(dict, private):
@@ -145,7 +145,8 @@ def _not_allowed(kind: type, name: str) -> ValueError:
     )
 
 
-def _is_special(name: str) -> bool:
+def is_special(name: str) -> bool:
+    """Return whether a name has the form of Python's special names, such as ``__init__``."""
     return name.startswith("__") and name.endswith("__")
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from inspect import Parameter
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.keys.arguments import signature_of
+from tiercluster.memoize.code.origins import signature_of
 from tiercluster.values.classes import attributes
 
 from .rows import is_default_index, library_of

@@ -225,7 +225,8 @@ class CachedCalls:
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
         self._lock = single_flight_lock(caching.lock)
-        checked_persist(caching.persist)
+        persist = checked_persist(caching.persist)
+        self._persist = api.options.persist if persist is None else persist
         self.tracking = tracking_of(
             function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
         )
@@ -258,7 +259,6 @@ class CachedCalls:
         options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
-        persist = api.options.persist if caching.persist is None else caching.persist
         self._variants = Variants(api, self._keys)
         results = Results(
             api=api,
@@ -266,7 +266,7 @@ class CachedCalls:
             trust=trust,
             explainer=self._explainer,
             variants=self._variants,
-            given=Metadata(is_optional=True, persist=persist),
+            given=Metadata(is_optional=True, persist=self._persist),
             hashed=tuple(self.tracking.hash_by) if caching.previews else None,
         )
         misses = CostlyMisses(self._explainer, self.caveats)
@@ -275,9 +275,8 @@ class CachedCalls:
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that is slower; empty if it need not."""
         functions = self._function, innermost(self._function)
-        persist = self._caching.persist
         reasons = {
-            "of persist=": self._api.options.persist if persist is None else persist,
+            "of persist=": self._persist,
             "of lock=": self._lock is not None,
             "of its TTL": self._ttl_s is not None,
             ASYNC: any(map(inspect.iscoroutinefunction, functions)),
@@ -290,8 +289,9 @@ class CachedCalls:
         for home in homes:
             if home not in self._former:
                 caching = replace(self._caching, home=home)
-                shared = self._hits, self.caveats
-                self._former[home] = type(self)(self._client_api, self._function, caching, *shared)
+                self._former[home] = type(self)(
+                    self._client_api, self._function, caching, self._hits, self.caveats
+                )
         return [self._former[home] for home in homes]
 
     def _invalidate_former(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[bool]:
@@ -513,8 +513,7 @@ class CachedCalls:
         if found is None:
             return None
         value = self._api.values.decode(found.data, found.flags, encoded_key)
-        left_s = inf if found.ttl is None else found.ttl
-        return AgedResult(value, left_s)
+        return AgedResult(value, left_s=inf if found.ttl is None else found.ttl)
 
     def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
         """Recompute a result that is due, unless another caller is doing so or has just done so.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib.util import find_spec
@@ -35,6 +35,7 @@ from .projects import Home, home_at, is_project
 MAX_MODULES: Final = 4096  # modules whose origin is cached
 STANDARD_LIBRARY: Final = os_path.dirname(inspect.__file__) + "/"
 THIS_LIBRARY: Final = os_path.dirname(os_path.dirname(os_path.dirname(__file__))) + "/"
+VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 _MODULE_DICT = vars(ModuleType)["__dict__"]
 _adopted: set[str] = set()  # see `adopt_package`
@@ -153,6 +154,14 @@ def innermost(function: Any) -> Any:
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
     return getattr(function, "__func__", function)
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    """Return a function's signature, or ``(*args, **kwargs)`` if it cannot be inspected."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except ValueError:  # not written in Python
+        return inspect.signature(lambda *args, **kwargs: None)
 
 
 def _globals_of(function: Any) -> Mapping[str, Any]:

@@ -15,13 +15,12 @@ from typing import Any, Final
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.libraries import distribution_version, library_version
-from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.origins import VARIADIC, is_users, signature_of
 from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
 URL_TIMEOUT_S: Final = 10.0
-VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
@@ -97,11 +96,8 @@ class Outside:
             self._probes.append((f"package {name}", lambda: version, ()))
 
     def _add_function(self, function: Callable[..., Any], parameters: Collection[str]) -> None:
-        try:
-            own = list(inspect.signature(function).parameters.values())
-        except ValueError:  # not written in Python
-            own = []
-        own = [parameter for parameter in own if parameter.kind not in VARIADIC]
+        listed = signature_of(function, follow_wrapped=True).parameters.values()
+        own = [parameter for parameter in listed if parameter.kind not in VARIADIC]
         required = [parameter.name for parameter in own if parameter.default is parameter.empty]
         unknown = [name for name in required if name not in parameters]
         name = getattr(function, "__name__", type(function).__name__)

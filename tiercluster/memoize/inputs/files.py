@@ -205,11 +205,8 @@ class Listing(NamedTuple):
         found = set()
         for path in map(os_path.abspath, paths):
             names = path.removeprefix(start).split("/")[: len(patterns)]
-            if (
-                path.startswith(start)
-                and len(names) == len(patterns)
-                and all(map(fits, names, patterns))
-            ):
+            is_deep_enough = path.startswith(start) and len(names) == len(patterns)
+            if is_deep_enough and all(map(fits, names, patterns)):
                 found.add("/".join(names))
         return self.joined(sorted(found))
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
+from tiercluster.memoize.code.origins import signature_of
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.reach.variables import closure_of
 
@@ -36,14 +37,6 @@ class Argument(NamedTuple):
     value: Any
     default: Any = Parameter.empty
     is_matched: bool = True
-
-
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    """Return a function's signature, or ``(*args, **kwargs)`` if it cannot be inspected."""
-    try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
-    except ValueError:  # not written in Python
-        return inspect.signature(lambda *args, **kwargs: None)
 
 
 def checked_names(option: str, names: Any) -> tuple[str, ...]:

@@ -23,9 +23,8 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
-from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.code.origins import VARIADIC, innermost, signature_of
 from tiercluster.memoize.code.projects import Home
-from tiercluster.memoize.inputs.depends_on import VARIADIC
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.operations.globs import escaped
@@ -37,7 +36,6 @@ from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import checked_tags
 
 from .advisories import Advisories
-from .arguments import signature_of
 from .default_keys import VERSION_LABEL, Call, DefaultKeys, NoKey
 
 KeyMaker = str | Callable[..., Key] | None

@@ -66,6 +66,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.held_names import held_strings, strings_in
 from tiercluster.platforms.paths import os_path
+from tiercluster.values.allowed import is_special
 from tiercluster.values.classes import SCRIPT, attributes, module_of, named_classes, package_of
 from tiercluster.values.shapes import library_name
 
@@ -844,7 +845,7 @@ class _Walk:
             return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
         self._guards.contents(known := globals_in(definition))
-        names = sorted(name for name in known if not _is_dunder(name))
+        names = sorted(name for name in known if not is_special(name))
         return [self._global(known, Use(name, is_global=True), context) for name in names]
 
     # --- large packages -------------------------------------------------------------------------
@@ -1364,7 +1365,7 @@ class _Walk:
             getter = partial(held.get, name, MISSING)
             inner_label = f"attribute {name} of {label}"
             add = partial(self._variable, held, name, inner_label, getter, context)
-            if name == "__wrapped__" or not _is_dunder(name):
+            if name == "__wrapped__" or not is_special(name):
                 self._if_read(name, add)
 
     def _imported(
@@ -1642,10 +1643,6 @@ def _locals_of(function: FunctionType) -> set[str]:
 
 def _constant(value: Any) -> Callable[[], Any]:
     return lambda: value
-
-
-def _is_dunder(name: str) -> bool:
-    return name.startswith("__") and name.endswith("__")
 
 
 def _is_users_module(value: Any) -> bool:
