@@ -12,7 +12,7 @@ import pytest
 from tests import ROOT
 from tests.harness.process import environment, output_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.alone  # its tests take both cores
 
 UV = (sys.executable, "-m", "uv")
 LOCK = ROOT / "constraints.txt"
@@ -57,7 +57,7 @@ def test_the_wheel_runs_a_cluster_and_caches_functions(
     run("tar", "-xf", *wheel.parent.glob("*.tar.gz"), cwd=tmp_path)
     (source,) = tmp_path.glob("tiercluster-*")
     shutil.rmtree(source / "tiercluster")  # so that the tests import the wheel's files
-    marks = "not extra_seed and not alone"
-    output = run(python, "-m", "pytest", "-rfEs", "-m", marks, *SENSITIVE_TESTS, cwd=source)
+    options = "-rfEs", "-n2", "--dist=loadfile", "-m", "not extra_seed and not alone"
+    output = run(python, "-m", "pytest", *options, *SENSITIVE_TESTS, cwd=source)
     skips = [line for line in output.splitlines() if line.startswith("SKIPPED")]
     assert [line for line in skips if not LISTED_SKIP.search(line)] == []
