@@ -106,6 +106,55 @@ def test_a_loaded_module_counts_that_a_library_finds_by_a_string(project: Projec
         assert app.f("plugin.apply") == n
 
 
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("load", ["POINT.load", "functools.cache(POINT.load)"])
+def test_an_entry_point_counts_that_no_string_of_the_call_names(
+    project: Project, caplog: Log, load: str, is_loaded: bool
+) -> None:
+    above = "from importlib.metadata import EntryPoint\n"
+    above += f"POINT = EntryPoint('p', 'plugin:apply', 'group')\nload = {load}"
+    for n, runs in ((10, 2), (10, 0), (20, 2)):
+        files = {"plugin.py": f"def apply(x): return {n}"}
+        app = project.load(program(above, "return load()(x)"), files)
+        if is_loaded:
+            import_module("plugin")
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, runs)
+    assert caplog.messages == []
+
+
+ASK = "pandas.compat._optional.import_optional_dependency(plugin.apply.__module__)"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        f"return {ASK}.apply()",  # as `torch.compile` does
+        "return resources.files('shop') and 1",
+        "return pandas.Series([1]).size",
+    ],
+)
+def test_a_module_is_no_plugin_if_it_is_asked_for_known_code_or_for_data(
+    project: Project, body: str
+) -> None:
+    above = "import base, pandas, plugin, shop\nfrom importlib import resources\n"
+    above += f"first = cache.cached(lambda: bool({ASK}))"
+    for n, runs in ((1, 1), (2, 0)):
+        files = {"plugin.py": "apply = lambda: 1", "base.py": f"N = {n}", "shop/__init__.py": ""}
+        app = project.load(program(above, body), files)
+        assert (app.first(), app.f(), len(app.RUNS)) == (True, 1, runs)
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [("extra", "extra.py"), ("shop.extra", "shop/extra.py"), ("extra", "extra/__init__.py")],
+)
+def test_a_plugin_counts_that_was_sought_in_vain(project: Project, name: str, file: str) -> None:
+    body = "try: return importlib.import_module(x).N\n except ImportError: return 0"
+    for added, n, runs in (({}, 0, 1), ({"other.py": ""}, 0, 0), ({file: "N = 1"}, 1, 1)):
+        app = project.load(program(ABOVE, body), {"shop/__init__.py": "", **added})
+        assert (app.f(name), len(app.RUNS)) == (n, runs)
+
+
 def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:

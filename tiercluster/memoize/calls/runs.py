@@ -14,7 +14,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.libraries import content_of
-from tiercluster.memoize.code.origins import globals_in, is_in_library, is_users
+from tiercluster.memoize.code.origins import globals_in, is_users
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
@@ -216,47 +216,61 @@ class Run:
         earlier = set[str]()
         for reach in call.reaches:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
-        executed = self._watch.executed.union(filter(os_path.isabs, earlier))
-        readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
-        is_resolved = self._watch.imports and self._has_resolved_a_string(call, items)
-        if executed or is_resolved or call.computed_imports:
-            sources = imports.loaded_sources(executed, call.has_source_of)
-            script = imports.files_behind({SCRIPT} & self._watch.imports)
-            readers |= dict.fromkeys(sources | script | loaded_by((), [IMPORTS]), Reader.USER)
-            call = self._with_plugins(call, sources, self._default.names_of(call, items))
-        for name, reader in readers.items():
+        plugins = self._watch.plugins.union(filter(os_path.isabs, earlier))
+        self._note_inputs(earlier - plugins, Reader.LIBRARY)
+        if plugins or call.computed_imports:
+            return self._with_plugins(call, plugins, self._default.names_of(call, items))
+        return call
+
+    def _with_plugins(self, call: Call, plugins: set[str], names: Names) -> Call:
+        """Record the files and variables of plugins, and return the call with their code in reach.
+
+        A loader may have kept a module, so it also counts if an argument or a dotted string names
+        it. A module is no plugin if the key follows code in it and no string names it: its name
+        then comes from that code, as when `torch.compile` looks up a function's globals.
+        """
+        dotted = (text for text in names.written if "." in text)
+        named = imports.files_behind((*names.given, *dotted))
+        followed = {code.co_filename for code in names.codes} - named
+        if plugins <= followed and not call.computed_imports:
+            return call
+        homes = imports.loaded_sources(plugins, call.has_source_of)
+        script = plugins & imports.files_behind([SCRIPT])
+        self._note_inputs({*homes, *script, *loaded_by((), [IMPORTS])}, Reader.USER)
+        for path in imports.sought_in_vain(self._watch.imports):
+            self._watch.note_absent(path, Reader.USER)
+        return self._walk(call, homes, homes.keys() & (named | self._watch.plugins), names)
+
+    def _walk(self, call: Call, homes: dict[str, Any], asked: set[str], names: Names) -> Call:
+        """Record the variables that plugins read, and return the call with their code in reach.
+
+        Variables count wherever a plugin reads them. Files count only in the definitions that the
+        call names, since another function of the plugin may write one after each call.
+
+        Args:
+            call: The call.
+            homes: The globals of the user's modules, by file.
+            asked: The files that this run has got or names. Those that runs have loaded count, too.
+            names: The call's strings.
+        """
+        default = self._default
+        words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
+        paths = asked.union(filter(LOADED_BY_RUNS.get, homes))
+        uses = {path: imports.source_naming(homes[path], words) for path in paths}
+        sources = {path: content_of(path) + uses[path] for path in paths}
+        in_full = default.with_plugins(call, sources, homes)
+        self._caveats += default.unanswered(default.note_globals(in_full, self._watch))
+        call = default.with_plugins(call, {path: uses[path] for path in asked or paths}, homes)
+        note_empty(call.reaches[-1].memo_options.keys() - self._filled)
+        return call
+
+    def _note_inputs(self, names: set[str], reader: Reader) -> None:
+        """Record files, given by their absolute paths, and environment variables."""
+        for name in names:
             if os_path.isabs(name):
                 self._watch.note_read(name, reader)
             else:
                 self._watch.note_variable(name, os.environ.get(name), reader)
-        return call
-
-    def _has_resolved_a_string(self, call: Call, items: Sequence[Any]) -> bool:
-        """Return whether the run has asked for the user's code behind a string like ``a.Net``."""
-        texts = self._default.names_of(call, items).texts
-        asked = (text for text in texts if _package_in(text) in self._watch.imports)
-        return not all(map(is_in_library, imports.files_behind(asked)))
-
-    def _with_plugins(self, call: Call, sources: set[str], names: Names) -> Call:
-        """Record the variables that plugins read, and return the call with their code in its reach.
-
-        The plugins are the modules that runs have loaded, and those that this one has asked for. A
-        loader may have kept a module, so it also counts if an argument or a dotted string names it.
-
-        Variables count wherever a plugin reads them. Files count only in the definitions that the
-        call names, since another function of the plugin may write one after each call.
-        """
-        default = self._default
-        dotted = (text for text in names.written if "." in text)
-        asked = imports.files_behind((*self._watch.imports, *names.given, *dotted))
-        words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
-        plugins = (path for path in sources if path in asked or LOADED_BY_RUNS.get(path))
-        named = {path: imports.source_naming(path, words) for path in plugins}
-        whole = default.with_plugins(call, {path: content_of(path) + named[path] for path in named})
-        self._caveats += default.unanswered(default.note_globals(whole, self._watch))
-        call = default.with_plugins(call, {path: named[path] for path in asked & {*named} or named})
-        note_empty(call.reaches[-1].memo_options.keys() - self._filled)
-        return call
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
@@ -275,11 +289,6 @@ class Run:
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
-
-
-def _package_in(text: str) -> str | None:
-    """Return the first part of a dotted name; None for a text without a dot or colon."""
-    return found[1] if (found := re.match(r"(\w+)[.:]", text)) else None
 
 
 def _unseeded_generators(call: Call) -> list[str]:

@@ -35,7 +35,10 @@ from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     STANDARD_LIBRARY,
     THIS_LIBRARY,
+    file_of,
+    globals_in,
     is_in_library,
+    is_users,
     is_users_frame,
 )
 from tiercluster.platforms.paths import os_path, slashed
@@ -136,7 +139,7 @@ class Watch:
         has_workers: Whether worker processes have existed during the run. Set after its end.
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import, or that `import_module` was asked for.
-        executed: The source files that were run as modules, other than by an import statement.
+        plugins: The files of the user's modules that the run has got, but by no import statement.
         globals: The valid hashes of each variable that plugins read, by ``module.name``.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
@@ -167,7 +170,7 @@ class Watch:
         self.has_workers = False
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
-        self.executed: set[str] = set()
+        self.plugins: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
         self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
@@ -376,12 +379,6 @@ def note_advisories(advisories: Sequence[Any]) -> None:
         watch.advisories.update(dict.fromkeys(advisories))
 
 
-def note_copy() -> None:
-    """Record for all running cached functions that a nested call has iterated over `os.environ`."""
-    for watch in _watches():
-        watch.copied = watch.copied or set()
-
-
 @contextmanager
 def _deferring_bugs() -> Iterator[None]:
     """Catch internal errors of our hooks, to raise them only after the user's function ends."""
@@ -564,18 +561,28 @@ def _on_putenv(frame: FrameType, key: Any, value: object = None) -> None:
 def _on_import(frame: FrameType, module: str, *details: object) -> None:
     for watch in _watches():
         watch.imports.add(module)
+    loaded: Any = sys.modules.get(module)  # if it is not, `_on_exec` will see it
+    if (path := file_of(globals_in(loaded))) and is_users(loaded):
+        _note_plugin(frame, path)
 
 
 def _on_exec(frame: FrameType, code: CodeType) -> None:
-    name = code.co_filename
-    if name.endswith(".py") and not is_in_library(name):
-        LOADED_BY_RUNS.put(os_path.abspath(name), is_watched())
-        callers = (caller for caller, _ in walk_stack(frame))
-        cause = next(c for c in callers if _role_of(c.f_code.co_filename) != "machinery")
-        if cause.f_code.co_code[cause.f_lasti] != _IMPORT_NAME and _reader_at(cause):
-            for watch in watches_of_file(name):
-                watch.executed.add(name)
-                _remember(cause, os_path.abspath(name))
+    if code.co_filename.endswith(".py") and not is_in_library(code.co_filename):
+        LOADED_BY_RUNS.put(path := os_path.abspath(code.co_filename), is_watched())
+        _note_plugin(frame, path)
+
+
+def _note_plugin(frame: FrameType, path: str) -> None:
+    """Record a module's file, unless an import statement or `importlib.resources` wants it."""
+    if _is_within(frame, ("files",)):
+        return
+    for cause, _ in walk_stack(frame):
+        if _role_of(cause.f_code.co_filename) not in ("machinery", "standard"):
+            break
+    if cause.f_code.co_code[cause.f_lasti] != _IMPORT_NAME and _reader_at(cause):
+        for watch in watches_of_file(path):
+            watch.plugins.add(path)
+            _remember(cause, path)
 
 
 def _on_find_class(frame: FrameType, module: str, name: str) -> None:
@@ -601,7 +608,7 @@ HANDLERS: dict[str, Callable[..., None]] = {
     "os.system": _on_system,
     "os.putenv": _on_putenv,
     "os.unsetenv": _on_putenv,
-    "import": _on_import,
+    "import": _on_import,  # `patches` raises it for `import_module`, even of a loaded module
     "exec": _on_exec,
     "pickle.find_class": _on_find_class,
 }
@@ -693,7 +700,11 @@ def loaded_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[st
 
 
 def _remember(frame: FrameType | None, name: str) -> None:
-    """Store a name for the nearest user function on the stack, and the library that it calls."""
+    """Store a name for the nearest user function on the stack, and the library that it calls.
+
+    A module that the program has imported is not stored for the library. Otherwise one use of
+    `torch.compile` would make all functions that use PyTorch depend on the model's module.
+    """
     library = ""
     while frame is not None and not is_users_frame(frame):
         if _role_of(frame.f_code.co_filename) == "reader":
@@ -701,13 +712,13 @@ def _remember(frame: FrameType | None, name: str) -> None:
         frame = frame.f_back
     if frame is not None:
         _remember_for(frame.f_code, name)
-        if library:
+        if library and (LOADED_BY_RUNS.get(name) or not os_path.isabs(name)):
             _remember_for(library, name)
 
 
 def _remember_if_importing(frame: FrameType, watch: Watch, name: str) -> None:
     modules = (c.f_code.co_filename for c, _ in walk_stack(frame) if c.f_code.co_name == "<module>")
-    if watch.executed and not watch.executed.isdisjoint(modules):
+    if watch.plugins and any(map(LOADED_BY_RUNS.get, map(os_path.abspath, modules))):
         _remember_for(IMPORTS, name)
 
 

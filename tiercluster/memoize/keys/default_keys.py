@@ -384,11 +384,17 @@ class DefaultKeys:
         reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
         return reading.fingerprint(value).digest
 
-    def with_plugins(self, call: Call, sources: Mapping[str, bytes]) -> Call:
-        """Return a copy of a call whose last reach is that of this source code, given by path."""
-        key = tuple(sorted(sources.items()))
+    def with_plugins(self, call: Call, texts: dict[str, bytes], homes: dict[str, Any]) -> Call:
+        """Return a copy of a call whose last reach is that of some source code.
+
+        Args:
+            call: The call.
+            texts: The source code, by the path of a module.
+            homes: The globals of those modules, by path.
+        """
+        key = tuple(sorted(texts.items()))
         if (reach := self._reaches.get(key)) is None or not reach.is_current():
-            root = [as_function(path, source) for path, source in key]
+            root = [as_function(path, text, homes[path]) for path, text in key]
             self._reaches.put(key, reach := reach_of(root, self._tracking, self._checkout))
         call = copy(call)
         call.reaches = [*call.reaches, reach]

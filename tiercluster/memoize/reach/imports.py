@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec, resolve_name
-from itertools import count
+from itertools import count, filterfalse
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -39,8 +39,10 @@ from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
 from tiercluster.memoize.code.libraries import content_of
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
+    directories_of,
     file_of,
     globals_in,
+    is_in_library,
     is_users,
     is_users_package,
 )
@@ -93,26 +95,35 @@ def source_files(name: str) -> list[str]:
     return []
 
 
-def loaded_sources(executed: Iterable[str], is_keyed: Callable[[str], bool]) -> set[str]:
-    """Return the files of the user's modules that a run may have got by computed names.
+def loaded_sources(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> dict[str, Any]:
+    """Return the globals of the user's modules that a run may have got by computed names, by file.
 
     Python shows only the first import of a module. So every loaded module counts, beside the files
-    that the run has ``executed``. ``is_keyed`` tells the packages whose files the key has already.
+    of the run's ``plugins``. ``is_keyed`` tells the packages whose files the key has already.
 
     Raises:
         SerializationError: A file no longer holds the code that is loaded.
     """
-    found = set(map(os_path.abspath, executed))
+    found = {path: {"__name__": path, "__file__": path} for path in plugins}  # as after `runpy`
     for module in list(sys.modules.values()):
         if not (path := file_of(known := globals_in(module))):
             continue
         if (package := package_with(module)) in ("", SCRIPT) or is_keyed(package):
-            found.discard(path)
+            found.pop(path, None)
         elif (status := status_of(path)) and status.st_ctime_ns > _loaded_at(path, known):
             raise SerializationError(f"{path} was edited after its import; reload that module")
         else:
-            found.add(path)
+            found[path] = known
     return found
+
+
+def sought_in_vain(names: set[str]) -> Iterator[str]:
+    """Yield the paths at which the user could add those of these modules that are not loaded."""
+    for name in names.difference(sys.modules):
+        parent, _, last = name.rpartition(".")
+        folders = directories_of(parent) if parent else sys.path
+        paths = (os_path.join(folder, last + end) for folder in folders for end in ("", ".py"))
+        yield from filterfalse(is_in_library, paths)
 
 
 def module_and_path(qualified: str) -> tuple[Any, list[str]]:
@@ -129,19 +140,12 @@ def files_behind(names: Iterable[str]) -> set[str]:
     return set(filter(None, map(file_of, modules)))
 
 
-def source_naming(path: str, words: set[str]) -> bytes:
-    """Return source code that uses those functions and classes of a module that are in words."""
-    known = _globals_at(path)
+def source_naming(known: dict[str, Any], words: set[str]) -> bytes:
+    """Return source code that uses those functions and classes in ``known`` that are in words."""
     return "\n".join(["", *sorted(word for word in words if callable(known.get(word)))]).encode()
 
 
-def _globals_at(path: str) -> dict[str, Any]:
-    modules = map(globals_in, list(sys.modules.values()))
-    unlisted = {"__name__": path, "__file__": path}  # `runpy` leaves no module
-    return next((known for known in modules if known.get("__file__") == path), unlisted)
-
-
-def as_function(path: str, source: bytes) -> FunctionType | None:
+def as_function(path: str, source: bytes, known: dict[str, Any]) -> FunctionType | None:
     """Return a function whose body is a module's source, only to be walked; None if invalid."""
     # An import skips the block under ``if __name__ == "__main__":``.
     source = re.sub(rb"(?m)^if __name__ *==.*(\n([ \t\r#].*)?$)*", b"", source)
@@ -149,7 +153,7 @@ def as_function(path: str, source: bytes) -> FunctionType | None:
         # A walk follows names, so ``import *`` becomes an import of all that the code uses.
         used = ", ".join(["__name__", *analyze(compile(source, path, "exec")).words])
         source = re.sub(rb"\bimport *\*", f"import {used}".encode(), source)
-        return FunctionType(compile(source, path, "exec"), _globals_at(path))
+        return FunctionType(compile(source, path, "exec"), known)
     return None
 
 
