@@ -122,6 +122,23 @@ def test_an_entry_point_counts_that_no_string_of_the_call_names(
     assert caplog.messages == []
 
 
+@pytest.mark.parametrize(
+    ("above", "name"),
+    [
+        ("from plugin import helper", "'plugin:apply'"),
+        ("def helper(x):\n if x:\n  import plugin\n  plugin.helper(x)", "'ylppa:nigulp'[::-1]"),
+    ],
+)
+def test_a_plugin_counts_although_the_key_has_other_code_of_its_module(
+    project: Project, above: str, name: str
+) -> None:
+    above = f"from importlib.metadata import EntryPoint\n{above}"
+    body = f"helper(x)\n return EntryPoint('p', {name}, 'group').load()()"
+    for n in (10, 20):
+        files = {"plugin.py": f"helper = lambda x: x\napply = lambda: {n}"}
+        assert project.load(program(above, body), files).f() == n
+
+
 ASK = "pandas.compat._optional.import_optional_dependency(plugin.apply.__module__)"
 
 

@@ -34,7 +34,7 @@ from tiercluster.memoize.reach import imports
 from tiercluster.memoize.reach.draws import may_run
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
-from tiercluster.platforms.paths import os_path
+from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT
 
 from .payoff import NOTICED_S
@@ -225,21 +225,24 @@ class Run:
     def _with_plugins(self, call: Call, plugins: set[str], names: Names) -> Call:
         """Record the files and variables of plugins, and return the call with their code in reach.
 
-        A loader may have kept a module, so it also counts if an argument or a dotted string names
-        it. A module is no plugin if the key follows code in it and no string names it: its name
-        then comes from that code, as when `torch.compile` looks up a function's globals.
+        A loaded module is no plugin if the key already uses its code or its folder, and no dotted
+        string names it. `torch.compile` and `importlib.resources` ask for such modules.
+
+        A loader may have kept a plugin, so it also counts if an argument or such a string names it.
         """
-        dotted = (text for text in names.written if "." in text)
-        named = imports.files_behind((*names.given, *dotted))
-        followed = {code.co_filename for code in names.codes} - named
-        if plugins <= followed and not call.computed_imports:
+        named = imports.files_behind(text for text in names.texts if "." in text or ":" in text)
+        known = {slashed(code.co_filename) for code in names.codes}
+        known.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
+        is_new = plugins - (known - named) or any(map(LOADED_BY_RUNS.get, plugins))
+        if not (is_new or call.computed_imports):
             return call
         homes = imports.loaded_sources(plugins, call.has_source_of)
         script = plugins & imports.files_behind([SCRIPT])
         self._note_inputs({*homes, *script, *loaded_by((), [IMPORTS])}, Reader.USER)
         for path in imports.sought_in_vain(self._watch.imports):
             self._watch.note_absent(path, Reader.USER)
-        return self._walk(call, homes, homes.keys() & (named | self._watch.plugins), names)
+        asked = named | imports.files_behind(names.given) | self._watch.plugins
+        return self._walk(call, homes, asked & homes.keys(), names)
 
     def _walk(self, call: Call, homes: dict[str, Any], asked: set[str], names: Names) -> Call:
         """Record the variables that plugins read, and return the call with their code in reach.

@@ -573,9 +573,7 @@ def _on_exec(frame: FrameType, code: CodeType) -> None:
 
 
 def _note_plugin(frame: FrameType, path: str) -> None:
-    """Record a module's file, unless an import statement or `importlib.resources` wants it."""
-    if _is_within(frame, ("files",)):
-        return
+    """Record a module's file, unless an import statement or tiercluster itself wants it."""
     for cause, _ in walk_stack(frame):
         if _role_of(cause.f_code.co_filename) not in ("machinery", "standard"):
             break
