@@ -141,12 +141,16 @@ def test_a_single_server_outwaits_another_program_that_holds_up_all_writes(start
 
 
 def test_reads_go_around_a_hung_disk_until_it_is_taken_out_and_returns(start: Start) -> None:
+    def wait_for_the_failover() -> None:
+        cluster.wait_state("n1/cold", "DOWN", "n2")
+        time.sleep(2)  # n1's Raft log hangs too, and n1 needs the new map to keep its lease
+
     cluster = start(3, CLOUD)
     disk = cluster.disks["n1"]
     disk.drop_cached()
     disk.limit(HUNG)
     with cluster.usual_client() as client, ThreadPoolExecutor(1) as operator:
-        is_out = operator.submit(cluster.wait_state, "n1/cold", "DOWN", "n2")
+        is_out = operator.submit(wait_for_the_failover)
         assert max(read_small(client, is_out.done)) < 0.5
         is_out.result()
     disk.limit(CLOUD)

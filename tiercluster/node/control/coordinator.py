@@ -606,6 +606,11 @@ class Coordinator:
         is_resting = is_placed and self._is_calm and self._tiers.is_well and self._admin.is_idle
         self._rests_until = now + REST_S if is_resting else 0.0
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether a member's ping has shown a newer map than this node has."""
+        return self._state.map.version < self._quorum.newest_heard
+
     def pause_s(self, now: float) -> float:
         """Seconds until the next tick is due if no event arrives."""
         if not self._is_calm:

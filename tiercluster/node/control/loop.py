@@ -32,6 +32,8 @@ from .coordinator import Coordinator
 from .map_source import Consensus
 
 STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally waits much less
+# The same while a member has a newer map. This node's lease then ends, unless it gets that map.
+STALLED_BEHIND_S = 0.2
 LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
 # The time between two of those checks.
 RECHECK_S = 0.02
@@ -104,7 +106,9 @@ class ControlLoop:
         must find it late, because the entire process may just have been paused.
         """
         was_stalled = self._late_checks >= LATE_CHECKS
-        self._late_checks = self._late_checks + 1 if self._consensus.stalled_s > STALLED_S else 0
+        is_urgent = self._late_checks or self._coordinator.is_behind
+        limit_s = STALLED_BEHIND_S if is_urgent else STALLED_S
+        self._late_checks = self._late_checks + 1 if self._consensus.stalled_s > limit_s else 0
         if (is_stalled := self._late_checks >= LATE_CHECKS) != was_stalled:
             self.handle(Stalled(is_stalled), now, wall)
 

@@ -72,7 +72,7 @@ class QuorumStatus:
         self.counted: RaftCounters | None = None  # None until a Raft worker has reported
         self.is_caught_up = False
         # The highest map version in any ping, and the member that sent it.
-        self._newest_heard = 0
+        self.newest_heard = 0
         self._newest_from = ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
@@ -230,8 +230,8 @@ class QuorumStatus:
 
     def peer_has(self, version: int, node: str) -> None:
         """Remember which member's ping showed the newest map, as the first place to subscribe."""
-        if version >= self._newest_heard:
-            self._newest_heard = version
+        if version >= self.newest_heard:
+            self.newest_heard = version
             self._newest_from = node
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
@@ -258,19 +258,21 @@ class QuorumStatus:
     def _update_left_behind(self, version: int, now: float) -> bool:
         """Decide whether this voter must get maps from another member; return if that has changed.
 
-        A Raft worker that hangs or has no quorum is left behind LEFT_BEHIND_S after either sign: a
-        member has a map newer than ``version``, or the quorum has been missing for ALONE_S, so that
-        the voters may have changed.
+        A Raft worker without a quorum is left behind LEFT_BEHIND_S after either sign: a member has
+        a map newer than ``version``, or the quorum has been missing for ALONE_S, so that the voters
+        may have changed. One that hangs is left behind at the sign, since no election will help it.
         """
         if self._join or self.sick or (self._worker_status.quorum and not self._is_stalled):
             self._behind_since = None
             return self._set_left_behind(is_left_behind=False, now=now)
         can_ask = version > 0 or bool(self._seed)
         self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
-        if self._behind_since is None and (version < self._newest_heard or self._is_alone):
+        if self._behind_since is None and (version < self.newest_heard or self._is_alone):
             self._behind_since = now
-        since = now if self._behind_since is None else self._behind_since
-        return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
+        if self.is_left_behind or self._behind_since is None:
+            return False
+        is_due = self._is_stalled or now - self._behind_since > LEFT_BEHIND_S
+        return self._set_left_behind(is_due, now)
 
     def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
         """Record whether the Raft worker is cut off from the leader; return whether that changed.

@@ -159,7 +159,7 @@ def test_a_voter_whose_raft_worker_hangs_follows_a_member_that_knows_more() -> N
     world.run(2)
     assert followed(world) == [], "nobody knows more"
     hear_of_newer(world)
-    world.run(0.7)
+    world.run(0.1)
     assert followed(world) == [SubscribeToFeed(world.state, "n2:1")]
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum

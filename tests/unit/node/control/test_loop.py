@@ -12,7 +12,7 @@ from tiercluster.tiermap.raft import Applied, Stalled
 
 
 def coordinator() -> Mock:
-    return Mock(**{"handle.return_value": [], "tick.return_value": []})
+    return Mock(is_behind=False, **{"handle.return_value": [], "tick.return_value": []})
 
 
 def test_all_of_a_turn_is_judged_at_the_time_when_the_inbox_was_read() -> None:
@@ -31,6 +31,16 @@ def test_the_raft_worker_counts_as_stalled_only_after_several_late_checks() -> N
     consensus.stalled_s = 0.0
     loop.turn([], 0.0, 0.0)
     assert [call.args[0] for call in core.handle.call_args_list] == [Stalled(True), Stalled(False)]
+
+
+def test_a_short_stall_counts_once_a_member_has_a_newer_map_and_until_it_ends() -> None:
+    core = coordinator()
+    loop = ControlLoop(core, Mock(stalled_s=STALLED_S / 2), Mock())
+    for is_behind, reports in ((False, 0), (True, 1), (False, 1)):
+        core.is_behind = is_behind
+        for _ in range(LATE_CHECKS):
+            loop.turn([], 0.0, 0.0)
+        assert core.handle.call_count == reports
 
 
 def test_a_slow_raft_worker_is_a_warning_only_after_the_start() -> None:
