@@ -5,11 +5,13 @@ from __future__ import annotations
 import sys
 from contextlib import chdir
 from importlib import import_module, reload
+from types import ModuleType
 from typing import Any
 
 import pytest
 
 from tests.harness.projects import Project
+from tiercluster.memoize.reach import imports, packages
 
 from .programs import program
 
@@ -140,6 +142,7 @@ def test_a_plugin_counts_although_the_key_has_other_code_of_its_module(
 
 
 ASK = "pandas.compat._optional.import_optional_dependency(plugin.apply.__module__)"
+IMPORT_STRING = "pydantic.TypeAdapter(pydantic.ImportString).validate_python"
 
 
 @pytest.mark.parametrize(
@@ -150,7 +153,7 @@ ASK = "pandas.compat._optional.import_optional_dependency(plugin.apply.__module_
         "return pandas.Series([1]).size",
     ],
 )
-def test_a_module_is_no_plugin_if_it_is_asked_for_known_code_or_for_data(
+def test_a_librarys_request_for_one_module_does_not_make_the_others_count(
     project: Project, body: str
 ) -> None:
     above = "import base, pandas, plugin, shop\nfrom importlib import resources\n"
@@ -159,6 +162,108 @@ def test_a_module_is_no_plugin_if_it_is_asked_for_known_code_or_for_data(
         files = {"plugin.py": "apply = lambda: 1", "base.py": f"N = {n}", "shop/__init__.py": ""}
         app = project.load(program(above, body), files)
         assert (app.first(), app.f(), len(app.RUNS)) == (True, 1, runs)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("used", "base"),
+    [
+        ("base.get()", "get = lambda: {}"),
+        ("base.get()", "import functools\n@functools.cache\ndef get(): return {}"),
+        ("base.Options().n", "class A: n = 1\nclass B: n = 2\nclass Options([0, A, B][{}]): ..."),
+        ("__import__('esab'[::-1]).get()", "get = lambda: {}"),
+    ],
+)
+def test_what_a_loaded_plugin_uses_counts_although_no_string_of_the_call_names_it(
+    project: Project, used: str, base: str
+) -> None:
+    above = "import pydantic\nfrom plugin import helper"
+    source = program(above, f"return helper({IMPORT_STRING}('ylppa:nigulp'[::-1])())")
+    plugin = f"import base\nhelper = lambda x: x\napply = lambda: {used}"
+    for n, runs in ((1, 1), (1, 0), (2, 1)):
+        app = project.load(source, {"plugin.py": plugin, "base.py": base.format(n)})
+        assert (app.f(), len(app.RUNS)) == (n, runs)
+
+
+def test_all_of_a_large_package_counts_that_a_plugin_uses(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 1)
+    source = program("import pydantic, shop", f"return {IMPORT_STRING}('ylppa:nigulp'[::-1])()")
+    for n in (1, 2):
+        files = {"plugin.py": "import shop\napply = lambda: shop.get()"}
+        assert project.load(source, files | {"shop/__init__.py": f"get = lambda: {n}"}).f() == n
+
+
+def script_of(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_file: bool) -> Any:
+    """Run ``text`` as the main program of a project, or as a notebook's cell."""
+    script = ModuleType("__main__")
+    path = project.checkout / "main.py"
+    if has_file:
+        path.write_text(text)
+        script.__file__ = str(path)
+        patch.setattr(imports, "_BEGAN_NS", path.stat().st_ctime_ns)
+    patch.setitem(sys.modules, "__main__", script)
+    exec(compile(text, path, "exec"), vars(script))
+    return script
+
+
+NET = "import time\nBEGAN = time.time()\nclass Net:\n def get(self): return SIZE + {}"
+FIND_NET = f"{IMPORT_STRING}('teN:__niam__'[::-1])"
+
+
+@pytest.mark.parametrize("load", ["load", "functools.cache(load)"])
+def test_a_class_counts_that_a_library_finds_in_the_script(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, load: str
+) -> None:
+    above = f"import pydantic\nload = lambda: {FIND_NET}\nload = {load}"
+    for n, size, runs in ((1, 10, 2), (1, 10, 0), (2, 10, 2), (2, 20, 2)):
+        app = project.load(program(above, "return load()().get()"))
+        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (size + n, size + n, runs)
+    assert caplog.messages == []
+
+
+def test_nothing_is_stored_if_such_a_script_was_edited_after_its_start(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
+) -> None:
+    app = project.load(program("import pydantic", f"return {FIND_NET}().get()"))
+    script_of(project, monkeypatch, NET.format(1), has_file=True).SIZE = 0
+    monkeypatch.setattr(imports, "_BEGAN_NS", 0)
+    assert (app.f(), app.f.explain().reason) == (1, "not stored")
+    assert "main.py was edited after its import" in caplog.text
+
+
+def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As `torch.compile` does."""
+    body = "return bool(pandas.compat._optional.import_optional_dependency('__main__'))"
+    for n, runs in ((1, 1), (2, 0)):
+        app = project.load(program("import pandas", body))
+        script_of(project, monkeypatch, NET.format(n), has_file=True)
+        assert (app.f(), len(app.RUNS)) == (True, runs)
+
+
+def test_the_script_counts_if_the_users_code_asks_for_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = "return getattr(importlib.import_module('__main__'), 'teg'[::-1])()"
+    for n in (1, 2):
+        app = project.load(program(ABOVE, body))
+        script_of(project, monkeypatch, f"get = lambda: {n}", has_file=True)
+        assert app.f() == n
+
+
+@pytest.mark.parametrize("advice", ["", "depends_on=[Net]"])
+def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_advice_ends(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, advice: str
+) -> None:
+    script_of(project, monkeypatch, NET.format(1), has_file=False).SIZE = 0
+    above = "import pydantic\nfrom __main__ import Net"
+    app = project.load(program(above, f"return {FIND_NET}().get()", advice))
+    assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)
+    assert len(caplog.messages) == caplog.text.count("finds __main__.Net by") == (not advice)
 
 
 @pytest.mark.parametrize(

@@ -1061,12 +1061,12 @@ class DefaultKeys:
                 f"the {listed(changed)} changed while it was running; call it again afterwards"
             )
 
-    def unreached(self, call: Call, unpickled: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
-        """Yield a warning for each class or function that the run unpickled and the key lacks.
+    def unreached(self, call: Call, found: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
+        """Yield a warning for each definition in `Watch.found_by_name` that the key lacks.
 
         A saved model holds only the names of the user's transformers, not their code.
         """
-        for home, path in sorted(unpickled):
+        for home, path in sorted(found):
             if (module := sys.modules.get(home)) is None or not is_users(module):
                 continue
             start = module_name(vars(module))
@@ -1074,7 +1074,7 @@ class DefaultKeys:
             labels = f"class {start}.{name}", f"function {start}.{path}"
             is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
-                what = "finds {} through a pickle, and will not notice changes of its code"
+                what = "finds {} by its name, as in a pickle, and will not notice changes of its code"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
 
 

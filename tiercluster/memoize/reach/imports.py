@@ -13,8 +13,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 Counting the module by its source instead would overlook what it reads while it is imported. For
 that reason no result is stored if such an import has failed, or may have happened in a worker.
 
-No key can follow an import by a computed name. Such a run depends on `loaded_sources` instead,
-and on the variables that a walk of each plugin's source finds (`as_function`).
+No key can follow an import by a computed name. The modules that a run gets in that way are its
+*plugins*. It depends on their files, and on what a walk of their source finds (`as_function`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.hashing.fingerprints import MEMO
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import SCRIPT
+from tiercluster.values.classes import SCRIPT, module_of
 
 from .packages import package_with
 from .variables import closure_of
@@ -95,14 +95,10 @@ def source_files(name: str) -> list[str]:
     return []
 
 
-def loaded_sources(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> dict[str, Any]:
-    """Return the globals of the user's modules that a run may have got by computed names, by file.
+def loaded_modules(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> dict[str, Any]:
+    """Return the globals of the ``plugins`` and of the user's other loaded modules, by file.
 
-    Python shows only the first import of a module. So every loaded module counts, beside the files
-    of the run's ``plugins``. ``is_keyed`` tells the packages whose files the key has already.
-
-    Raises:
-        SerializationError: A file no longer holds the code that is loaded.
+    This leaves out the script, and the packages whose files the key has already (``is_keyed``).
     """
     found = {path: {"__name__": path, "__file__": path} for path in plugins}  # as after `runpy`
     for module in list(sys.modules.values()):
@@ -110,11 +106,23 @@ def loaded_sources(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> d
             continue
         if (package := package_with(module)) in ("", SCRIPT) or is_keyed(package):
             found.pop(path, None)
-        elif (status := status_of(path)) and status.st_ctime_ns > _loaded_at(path, known):
-            raise SerializationError(f"{path} was edited after its import; reload that module")
         else:
             found[path] = known
     return found
+
+
+def files_of(functions: Iterable[FunctionType], classes: Iterable[type]) -> set[str]:
+    """Return the files that define these functions and classes."""
+    paths = (file_of(function.__globals__) for function in functions)
+    return files_behind(map(module_of, classes)).union(filter(None, paths))
+
+
+def check_unedited(paths: set[str]) -> None:
+    """Raise SerializationError if one of these files no longer holds the code that is loaded."""
+    for known in map(globals_in, sys.modules.copy().values()):
+        status = status_of(path) if (path := file_of(known) or "") in paths else None
+        if status and status.st_ctime_ns > _loaded_at(path, known):
+            raise SerializationError(f"{path} was edited after its import; reload that module")
 
 
 def sought_in_vain(names: set[str]) -> Iterator[str]:
@@ -140,8 +148,13 @@ def files_behind(names: Iterable[str]) -> set[str]:
     return set(filter(None, map(file_of, modules)))
 
 
-def source_naming(known: dict[str, Any], words: set[str]) -> bytes:
-    """Return source code that uses those functions and classes in ``known`` that are in words."""
+def source_naming(plugin: str, known: dict[str, Any], words: set[str]) -> bytes:
+    """Return source code that uses those functions and classes of a plugin that are in words.
+
+    ``plugin`` is the path of a module with the globals ``known``, or a name like ``__main__.Net``.
+    """
+    if plugin.startswith(f"{SCRIPT}."):
+        return f"from {plugin.replace('.', ' import ')}".encode()
     return "\n".join(["", *sorted(word for word in words if callable(known.get(word)))]).encode()
 
 
@@ -187,7 +200,8 @@ def _loaded_at(path: str, known: dict[str, Any]) -> int:
     spec = known.get("__spec__")  # a reload replaces it
     if (loaded := _loaded.get(path)) is None or loaded[0] is not spec:
         compiled = status_of(known.get("__cached__") or "")  # an import renews that file
-        loaded = spec, max(compiled.st_ctime_ns, _BEGAN_NS) if compiled else time.time_ns()
+        at_latest = _BEGAN_NS if known.get("__name__") == SCRIPT else time.time_ns()
+        loaded = spec, max(compiled.st_ctime_ns, _BEGAN_NS) if compiled else at_latest
         _loaded.put(path, loaded)
     return loaded[1]
 
