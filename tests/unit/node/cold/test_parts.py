@@ -302,6 +302,7 @@ def test_closing_ends_the_transfers_under_way_and_later_ones_work(disk: Disk) ->
 
 
 def test_a_transfer_beyond_the_limit_is_shed(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk.workers.finish()  # the fixture's own transfer may still hold a thread
     monkeypatch.setattr(parts, "MAX_THREADS", 1)
     with disk.channel(WRITE), pytest.raises(NotOpened), disk.channel(WRITE):
         pass
