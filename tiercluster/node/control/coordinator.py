@@ -609,7 +609,7 @@ class Coordinator:
     @property
     def is_behind(self) -> bool:
         """Whether a member's ping has shown a newer map than this node has."""
-        return self._state.map.version < self._quorum.newest_heard
+        return self._quorum.is_behind(self._state.map.version)
 
     def pause_s(self, now: float) -> float:
         """Seconds until the next tick is due if no event arrives."""

@@ -72,7 +72,7 @@ class QuorumStatus:
         self.counted: RaftCounters | None = None  # None until a Raft worker has reported
         self.is_caught_up = False
         # The highest map version in any ping, and the member that sent it.
-        self.newest_heard = 0
+        self._newest_heard = 0
         self._newest_from = ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
@@ -230,9 +230,13 @@ class QuorumStatus:
 
     def peer_has(self, version: int, node: str) -> None:
         """Remember which member's ping showed the newest map, as the first place to subscribe."""
-        if version >= self.newest_heard:
-            self.newest_heard = version
+        if version >= self._newest_heard:
+            self._newest_heard = version
             self._newest_from = node
+
+    def is_behind(self, version: int) -> bool:
+        """Return whether a member's ping has shown a map that is newer than ``version``."""
+        return version < self._newest_heard
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
         """Get maps from another member while this node's Raft worker is cut off from the quorum.
@@ -267,7 +271,7 @@ class QuorumStatus:
             return self._set_left_behind(is_left_behind=False, now=now)
         can_ask = version > 0 or bool(self._seed)
         self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
-        if self._behind_since is None and (version < self.newest_heard or self._is_alone):
+        if self._behind_since is None and (self.is_behind(version) or self._is_alone):
             self._behind_since = now
         if self.is_left_behind or self._behind_since is None:
             return False
