@@ -204,7 +204,7 @@ def script_of(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_fil
         script.__file__ = str(path)
         patch.setattr(imports, "_BEGAN_NS", path.stat().st_ctime_ns)
     patch.setitem(sys.modules, "__main__", script)
-    exec(compile(text, path, "exec"), vars(script))
+    exec(compile(text, path, "exec"), vars(script))  # noqa: S102 - as Python runs a script
     return script
 
 
@@ -263,7 +263,7 @@ def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_adv
     above = "import pydantic\nfrom __main__ import Net"
     app = project.load(program(above, f"return {FIND_NET}().get()", advice))
     assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)
-    assert len(caplog.messages) == caplog.text.count("finds __main__.Net by") == (not advice)
+    assert len(caplog.messages) == caplog.text.count("finds __main__.Net ") == (not advice)
 
 
 @pytest.mark.parametrize(

@@ -1074,7 +1074,7 @@ class DefaultKeys:
             labels = f"class {start}.{name}", f"function {start}.{path}"
             is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
-                what = "finds {} by its name, as in a pickle, and will not notice changes of its code"
+                what = "finds {} through a pickle or a name, and will not notice edits of it"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
 
 
