@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 import sys
 from contextlib import chdir
 from importlib import import_module, reload
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach import imports, packages
+from tiercluster.memoize.reach import imports
 
 from .programs import program
 
@@ -153,7 +154,7 @@ IMPORT_STRING = "pydantic.TypeAdapter(pydantic.ImportString).validate_python"
         "return pandas.Series([1]).size",
     ],
 )
-def test_a_librarys_request_for_one_module_does_not_make_the_others_count(
+def test_a_request_for_known_code_or_for_data_does_not_make_other_modules_count(
     project: Project, body: str
 ) -> None:
     above = "import base, pandas, plugin, shop\nfrom importlib import resources\n"
@@ -185,14 +186,41 @@ def test_what_a_loaded_plugin_uses_counts_although_no_string_of_the_call_names_i
         assert (app.f(), len(app.RUNS)) == (n, runs)
 
 
-def test_all_of_a_large_package_counts_that_a_plugin_uses(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+def test_a_module_counts_that_has_only_set_up_a_library_for_a_plugin(project: Project) -> None:
+    """As one does that calls `gym.register`."""
+    source = program("import pydantic, setting", f"return {IMPORT_STRING}('ylppa:nigulp'[::-1])()")
+    plugin = "import decimal\napply = lambda: decimal.getcontext().prec"
+    for n in (11, 12):
+        files = {
+            "plugin.py": plugin,
+            "setting.py": f"import decimal\ndecimal.getcontext().prec = {n}",
+        }
+        with decimal.localcontext():
+            app = project.load(source, files)
+            import_module("plugin")
+            assert app.f() == n
+
+
+def test_a_module_counts_by_its_file_if_it_is_known_and_nothing_in_it_is_asked_for(
+    project: Project, caplog: Log
 ) -> None:
-    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 1)
-    source = program("import pydantic, shop", f"return {IMPORT_STRING}('ylppa:nigulp'[::-1])()")
+    body = f"return getattr({ASK}, 'rehto'[::-1])()"
+    plugin = "import time\nT = time.time()\napply = lambda: 1\nlog = lambda: T\nother = lambda: {}"
+    for n, runs in ((1, 1), (1, 0), (2, 1)):
+        app = project.load(program("import pandas, plugin", body), {"plugin.py": plugin.format(n)})
+        assert (app.f(), len(app.RUNS)) == (n, runs)
+    assert caplog.messages == []
+
+
+def test_an_entry_point_counts_with_its_helpers_although_its_module_is_known(
+    project: Project,
+) -> None:
+    above = "from importlib.metadata import EntryPoint\nfrom plugin import helper"
+    body = "return helper(EntryPoint('p', 'ylppa:nigulp'[::-1], 'group').load()())"
+    plugin = "import base\nhelper = lambda x: x\napply = lambda: base.get()"
     for n in (1, 2):
-        files = {"plugin.py": "import shop\napply = lambda: shop.get()"}
-        assert project.load(source, files | {"shop/__init__.py": f"get = lambda: {n}"}).f() == n
+        files = {"plugin.py": plugin, "base.py": f"get = lambda: {n}"}
+        assert project.load(program(above, body), files).f() == n
 
 
 def script_of(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_file: bool) -> Any:
@@ -224,7 +252,7 @@ def test_a_class_counts_that_a_library_finds_in_the_script(
     assert caplog.messages == []
 
 
-def test_nothing_is_stored_if_such_a_script_was_edited_after_its_start(
+def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
     app = project.load(program("import pydantic", f"return {FIND_NET}().get()"))
@@ -232,16 +260,19 @@ def test_nothing_is_stored_if_such_a_script_was_edited_after_its_start(
     monkeypatch.setattr(imports, "_BEGAN_NS", 0)
     assert (app.f(), app.f.explain().reason) == (1, "not stored")
     assert "main.py was edited after its import" in caplog.text
+    script_of(project, monkeypatch, NET.format(2), has_file=True).SIZE = 0  # as by ``%run``
+    monkeypatch.setattr(imports, "_BEGAN_NS", 0)
+    assert (app.f(), bool(app.f.explain())) == (2, True)
 
 
 def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As `torch.compile` does."""
-    body = "return bool(pandas.compat._optional.import_optional_dependency('__main__'))"
+    body = "return bool(pandas.compat._optional.import_optional_dependency(Net.__module__))"
     for n, runs in ((1, 1), (2, 0)):
         app = project.load(program("import pandas", body))
-        script_of(project, monkeypatch, NET.format(n), has_file=True)
+        app.Net = script_of(project, monkeypatch, f"{NET.format(0)}\nN = {n}", has_file=True).Net
         assert (app.f(), len(app.RUNS)) == (True, runs)
 
 
@@ -430,6 +461,21 @@ def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str)
         app = app_of(project, "import_module", files)
         base = vars(import_module("base"))
         base["get"] = base["make"](n)
+        assert (app.f(), len(app.RUNS)) == (n, runs)
+
+
+@pytest.mark.parametrize("member", ["def get(self, n=N): return n", "get = lambda _, n=N: n"])
+def test_a_default_counts_in_a_method_that_a_plugin_uses(
+    project: Project, monkeypatch: pytest.MonkeyPatch, member: str
+) -> None:
+    files = {
+        "plugin.py": "import base\ndef apply(x): return base.Net().get()",
+        "base.py": f"import os\nN = os.environ['OFFSET']\nclass Net:\n {member}",
+    }
+    for n, runs in (("1", 1), ("2", 1), ("1", 0)):
+        monkeypatch.setenv("OFFSET", n)
+        app = app_of(project, "import_module", files)
+        import_module("base")
         assert (app.f(), len(app.RUNS)) == (n, runs)
 
 

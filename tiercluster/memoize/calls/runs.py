@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
+from itertools import filterfalse
 from typing import Any
 
 from tiercluster.errors import SerializationError
@@ -34,7 +35,7 @@ from tiercluster.memoize.reach import imports
 from tiercluster.memoize.reach.draws import may_run
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
-from tiercluster.platforms.paths import os_path
+from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT
 
 from .payoff import NOTICED_S
@@ -216,60 +217,63 @@ class Run:
         earlier = set[str]()
         for reach in call.reaches:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
-        plugins = self._watch.plugins.union(name for name in earlier if "." in name)
+        plugins = self._watch.plugins.union(filterfalse(str.isidentifier, earlier))
         self._note_inputs(earlier - plugins, Reader.LIBRARY)
         if plugins or call.computed_imports:
             return self._with_plugins(call, plugins, self._default.names_of(call, items))
         return call
 
     def _with_plugins(self, call: Call, plugins: set[str], names: Names) -> Call:
-        """Record what plugins depend on, and return the call with their code in reach.
+        """Record the files and variables of plugins, and return the call with their code in reach.
 
-        Code and variables count wherever a plugin uses them. Data files count only in the
-        definitions that the call names, since another function may write one after each call.
+        A plugin may lead to any loaded module, so all of them count. Only its own file counts if
+        the key uses its code or its folder already, and nothing in it was asked for by name. That
+        is how `torch.compile` and `importlib.resources` ask.
+
+        A loader may have kept a plugin, so one also counts if an argument or dotted text names it.
+        """
+        named = imports.files_behind(text for text in names.texts if "." in text or ":" in text)
+        known = {slashed(code.co_filename) for code in names.codes}
+        known.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
+        new = (plugins - (known - named)).union(filter(LOADED_BY_RUNS.get, plugins))
+        script = imports.files_behind([SCRIPT])
+        if not (new or call.computed_imports):
+            self._note_inputs(imports.unedited(plugins - script), Reader.USER)
+            return call
+        modules = imports.loaded_modules(plugins, call.has_source_of)
+        sources = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
+        self._note_inputs(sources | loaded_by((), [IMPORTS]), Reader.USER)
+        if not script:  # a notebook has no file to stand for its code
+            in_cells = (name.split(":") for name in plugins if name.startswith(f"{SCRIPT}:"))
+            self._caveats += self._default.unreached(call, in_cells)
+        for path in imports.sought_in_vain(self._watch.imports):
+            self._watch.note_absent(path, Reader.USER)
+        asked = named | imports.files_behind(names.given) | self._watch.plugins
+        return self._with_reach(call, modules, asked & modules.keys(), names)
+
+    def _with_reach(self, call: Call, known: dict[str, Any], asked: set[str], names: Names) -> Call:
+        """Record the variables that plugins read, and return the call with their code in reach.
+
+        Variables count wherever a plugin reads them. Files count only in the definitions that the
+        call names, since another function of the plugin may write one after each call.
 
         Args:
             call: The call.
-            plugins: The `Watch.plugins` of this run, and of earlier runs of the same code.
-            names: The call's strings. A loader may have kept a plugin, so a loaded module also
-                counts if an argument or a dotted string names it.
+            known: The globals of the plugins and of the user's other modules; see `loaded_modules`.
+            asked: The plugins that this run has got or names. The modules that runs have loaded
+                count, too, and the globals that earlier runs have asked for.
+            names: The call's strings.
         """
         default = self._default
-        modules = imports.loaded_modules(plugins, call.has_source_of)
-        dotted = (text for text in names.texts if "." in text or ":" in text)
-        asked = modules.keys() & {
-            *imports.files_behind({*dotted, *names.given}),
-            *self._watch.plugins,
-        }
-        paths = asked.union(plugins & modules.keys(), filter(LOADED_BY_RUNS.get, modules))
         words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
-        uses = {path: imports.source_naming(path, modules[path], words) for path in paths}
-        in_full = default.with_plugins(call, {p: content_of(p) + uses[p] for p in paths}, modules)
+        paths = asked.union(filter(LOADED_BY_RUNS.get, known), filterfalse(os_path.isabs, known))
+        uses = {path: imports.source_naming(path, known[path], words) for path in paths}
+        sources = {path: content_of(path) + uses[path] for path in paths}
+        in_full = default.with_plugins(call, sources, known)
         self._caveats += default.unanswered(default.note_globals(in_full, self._watch))
-        self._note_sources(in_full, plugins | paths, modules)
-        call = default.with_plugins(call, {path: uses[path] for path in asked or paths}, modules)
+        call = default.with_plugins(call, {path: uses[path] for path in asked or paths}, known)
         note_empty(call.reaches[-1].memo_options.keys() - self._filled)
         return call
-
-    def _note_sources(self, call: Call, plugins: set[str], modules: dict[str, Any]) -> None:
-        """Record the files of the plugins, and of the code that the call's last reach has found.
-
-        All loaded ``modules`` count if that walk may have overlooked code: Python shows only the
-        first ``__import__`` of a module, and neither the script nor a large package is walked.
-        """
-        reach = call.reaches[-1]
-        has_script = plugins & imports.files_behind([SCRIPT])
-        paths = {
-            *has_script,
-            *(plugins & modules.keys()),
-            *imports.files_of(reach.functions, reach.kinds),
-        }
-        if call.computed_imports or has_script or reach.origin.large:
-            paths.update(modules)
-        imports.check_unedited(paths)
-        self._note_inputs({*filter(os_path.isabs, paths), *loaded_by((), [IMPORTS])}, Reader.USER)
-        for path in imports.sought_in_vain(self._watch.imports):
-            self._watch.note_absent(path, Reader.USER)
 
     def _note_inputs(self, names: set[str], reader: Reader) -> None:
         """Record files, given by their absolute paths, and environment variables."""
@@ -285,7 +289,7 @@ class Run:
             yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
         if self._watch.has_workers or not self._call.is_watched:
             yield from default.unanswered(after.computed_imports)
-        yield from default.unreached(after, self._watch.found_by_name)
+        yield from default.unreached(after, self._watch.unpickled)
         for name in _unseeded_generators(after):
             if (option := f"seed:{name}") not in default.surroundings.untracked:
                 yield Caveat(_DRAWS, name, _SEED_IT, option)

@@ -31,6 +31,7 @@ from weakref import WeakKeyDictionary, ref
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 from tiercluster.memoize.bugs import is_bug
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     STANDARD_LIBRARY,
@@ -42,12 +43,11 @@ from tiercluster.memoize.code.origins import (
     is_users_frame,
 )
 from tiercluster.platforms.paths import os_path, slashed
-from tiercluster.values.classes import SCRIPT
+from tiercluster.values.classes import attributes
 
 from . import environment, files
 from .files import Listing
 from .folders import Folder
-from .held_names import strings_in
 
 MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for one run
 
@@ -139,12 +139,10 @@ class Watch:
             variables whose values that iteration has not fetched yet.
         commands: The arguments of the programs that the run has started.
         has_workers: Whether worker processes have existed during the run. Set after its end.
-        found_by_name: The module and name of the classes and functions that pickles have referred
-            to, or that a loader has asked a notebook for.
+        unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import, or that `import_module` was asked for.
         plugins: The files of the user's modules that the run has got, but by no import statement.
-            The script is the program, so it is listed by the globals that its asker has named, such
-            as ``__main__.Net``. Its file is listed only if the user's own code has asked.
+            Also the globals that a loader has asked a loaded module for, as in ``envs.grid:Grid``.
         globals: The valid hashes of each variable that plugins read, by ``module.name``.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
@@ -173,7 +171,7 @@ class Watch:
         self.copied: set[str] | None = None
         self.commands: set[str] = set()
         self.has_workers = False
-        self.found_by_name: set[tuple[str, str]] = set()
+        self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.plugins: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
@@ -567,46 +565,47 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
     for watch in _watches():
         watch.imports.add(module)
     loaded: Any = sys.modules.get(module)  # if it is not, `_on_exec` will see it
-    if not (loaded and is_users(loaded)):
-        return
-    asker = _asker_of(frame)
-    path = file_of(globals_in(loaded))
-    if module == SCRIPT:
-        texts = ".".join(strings_in(list(asker.f_locals.values())))
-        for name in globals_in(loaded).keys() & re.split("[.:]", texts):
-            _note_plugin(asker, f"{SCRIPT}.{name}")
-            if not path:  # a notebook has no file to stand for its code
-                _on_find_class(asker, SCRIPT, name)
-    if path and (module != SCRIPT or is_users_frame(asker)):
-        _note_plugin(asker, path)
+    if (known := globals_in(loaded)) and is_users(loaded):
+        names = (name for name in _words_of_loader(frame) if name in known)
+        wanted = [f"{module}:{name}" for name in names if not globals_in(known[name])]
+        for plugin in filter(None, (file_of(known), *wanted)):
+            _note_plugin(frame, plugin)
+
+
+def _words_of_loader(frame: FrameType) -> list[str]:
+    """Return the parts of dotted names that the caller of `import_module` holds.
+
+    A loader such as `gym.make` holds the name of what it wants, as in ``envs.grid:Grid``. An entry
+    point holds it in an attribute. Containers are not searched, since a loop may ask for each row.
+    """
+    *_, (caller, _) = islice(walk_stack(frame), 3)  # `import_module` itself takes two frames
+    held = (*caller.f_locals.values(), *attributes(caller.f_locals.get("self")).values())
+    texts = (text for text in held if type(text) is str and len(text) <= MAX_NAME_CHARS)
+    return re.split("[.:]", ".".join(texts))
 
 
 def _on_exec(frame: FrameType, code: CodeType) -> None:
     if code.co_filename.endswith(".py") and not is_in_library(code.co_filename):
         LOADED_BY_RUNS.put(path := os_path.abspath(code.co_filename), is_watched())
-        _note_plugin(_asker_of(frame), path)
+        _note_plugin(frame, path)
 
 
-def _asker_of(frame: FrameType) -> FrameType:
-    """Return the nearest frame that belongs neither to the import system nor to Python."""
-    while frame.f_back and _role_of(frame.f_code.co_filename) in ("machinery", "standard"):
-        frame = frame.f_back
-    return frame
-
-
-def _note_plugin(asker: FrameType, name: str) -> None:
-    """Add to `Watch.plugins`, unless an import statement or tiercluster itself is asking."""
-    if asker.f_code.co_code[asker.f_lasti] != _IMPORT_NAME and _reader_at(asker):
+def _note_plugin(frame: FrameType, name: str) -> None:
+    """Add to `Watch.plugins`, unless an import statement or tiercluster itself wants it."""
+    for cause, _ in walk_stack(frame):
+        if _role_of(cause.f_code.co_filename) not in ("machinery", "standard"):
+            break
+    if cause.f_code.co_code[cause.f_lasti] != _IMPORT_NAME and _reader_at(cause):
         for watch in watches_of_file(name):
             watch.plugins.add(name)
-            _remember(asker, name)
+            _remember(cause, name)
 
 
 def _on_find_class(frame: FrameType, module: str, name: str) -> None:
-    new = [watch for watch in _watches() if (module, name) not in watch.found_by_name]
+    new = [watch for watch in _watches() if (module, name) not in watch.unpickled]
     if new and _reader_at(frame):
         for watch in new:
-            watch.found_by_name.add((module, name))
+            watch.unpickled.add((module, name))
 
 
 HANDLERS: dict[str, Callable[..., None]] = {
@@ -719,8 +718,8 @@ def loaded_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[st
 def _remember(frame: FrameType | None, name: str) -> None:
     """Store a name for the nearest user function on the stack, and the library that it calls.
 
-    A module that the program has imported is not stored for the library. Otherwise one request
-    would make all functions that use that library depend on the module.
+    A module that the program has imported is not stored for the library. Otherwise one use of
+    `torch.compile` would make all functions that use PyTorch depend on the model's module.
     """
     library = ""
     while frame is not None and not is_users_frame(frame):
@@ -729,7 +728,7 @@ def _remember(frame: FrameType | None, name: str) -> None:
         frame = frame.f_back
     if frame is not None:
         _remember_for(frame.f_code, name)
-        if library and (LOADED_BY_RUNS.get(name) or "." not in name):
+        if library and (LOADED_BY_RUNS.get(name) or name.isidentifier()):
             _remember_for(library, name)
 
 

@@ -413,11 +413,8 @@ class DefaultKeys:
         for label, variable in reach.variables.items():
             owner, name = variable.place
             qualified = f"{classes[owner]}.{name}" if owner in classes else label.partition(" ")[2]
-            module, path = module_and_path(qualified)
-            file = file_of(globals_in(module))
-            is_bound = hasattr(type(static_attribute(module, path)), "__get__")
-            is_method = is_bound and owner in classes
-            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
+            file = file_of(globals_in(module_and_path(qualified)[0]))
+            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary:
                 continue  # these count by their source, and by what its import has read
             if not any(name in code.altered for code in call.reaches):
                 watch.globals[qualified] = [self._hash_global(qualified)]
@@ -1061,10 +1058,11 @@ class DefaultKeys:
                 f"the {listed(changed)} changed while it was running; call it again afterwards"
             )
 
-    def unreached(self, call: Call, found: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
-        """Yield a warning for each definition in `Watch.found_by_name` that the key lacks.
+    def unreached(self, call: Call, found: Iterable[Sequence[str]]) -> Iterator[Caveat]:
+        """Yield a warning for each class or function that a run has found, and the key lacks.
 
-        A saved model holds only the names of the user's transformers, not their code.
+        ``found`` holds their modules and names. A saved model, for one, holds only the names of the
+        user's transformers, not their code.
         """
         for home, path in sorted(found):
             if (module := sys.modules.get(home)) is None or not is_users(module):

@@ -13,8 +13,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 Counting the module by its source instead would overlook what it reads while it is imported. For
 that reason no result is stored if such an import has failed, or may have happened in a worker.
 
-No key can follow an import by a computed name. The modules that a run gets in that way are its
-*plugins*. It depends on their files, and on what a walk of their source finds (`as_function`).
+No key can follow an import by a computed name. Such a run depends on `loaded_modules` instead,
+and on the variables that a walk of each plugin's source finds (`as_function`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.hashing.fingerprints import MEMO
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.classes import SCRIPT
 
 from .packages import package_with
 from .variables import closure_of
@@ -111,18 +111,13 @@ def loaded_modules(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> d
     return found
 
 
-def files_of(functions: Iterable[FunctionType], classes: Iterable[type]) -> set[str]:
-    """Return the files that define these functions and classes."""
-    paths = (file_of(function.__globals__) for function in functions)
-    return files_behind(map(module_of, classes)).union(filter(None, paths))
-
-
-def check_unedited(paths: set[str]) -> None:
-    """Raise SerializationError if one of these files no longer holds the code that is loaded."""
+def unedited(paths: set[str]) -> set[str]:
+    """Return the paths; raise SerializationError if a file no longer holds the loaded code."""
     for known in map(globals_in, sys.modules.copy().values()):
         status = status_of(path) if (path := file_of(known) or "") in paths else None
         if status and status.st_ctime_ns > _loaded_at(path, known):
             raise SerializationError(f"{path} was edited after its import; reload that module")
+    return paths
 
 
 def sought_in_vain(names: set[str]) -> Iterator[str]:
@@ -151,10 +146,10 @@ def files_behind(names: Iterable[str]) -> set[str]:
 def source_naming(plugin: str, known: dict[str, Any], words: set[str]) -> bytes:
     """Return source code that uses those functions and classes of a plugin that are in words.
 
-    ``plugin`` is the path of a module with the globals ``known``, or a name like ``__main__.Net``.
+    ``plugin`` is the path of a module with the globals ``known``, or a name like ``envs:Grid``.
     """
-    if plugin.startswith(f"{SCRIPT}."):
-        return f"from {plugin.replace('.', ' import ')}".encode()
+    if not os_path.isabs(plugin):
+        return f"from {plugin.replace(':', ' import ')}".encode()
     return "\n".join(["", *sorted(word for word in words if callable(known.get(word)))]).encode()
 
 
@@ -197,11 +192,13 @@ def filled_memos() -> set[Any]:
 
 def _loaded_at(path: str, known: dict[str, Any]) -> int:
     """Return a Unix time in nanoseconds at which a module's file is taken to match its code."""
-    spec = known.get("__spec__")  # a reload replaces it
-    if (loaded := _loaded.get(path)) is None or loaded[0] is not spec:
+    # A reload replaces the spec. A script has none, but ``%run`` replaces its definitions.
+    of_script = (value for value in list(known.values()) if package_with(value) == SCRIPT)
+    mark = known.get("__spec__") or next(of_script, None)
+    if (loaded := _loaded.get(path)) is None or loaded[0] is not mark:
         compiled = status_of(known.get("__cached__") or "")  # an import renews that file
-        at_latest = _BEGAN_NS if known.get("__name__") == SCRIPT else time.time_ns()
-        loaded = spec, max(compiled.st_ctime_ns, _BEGAN_NS) if compiled else at_latest
+        at_latest = _BEGAN_NS if known.get("__name__") == SCRIPT and not loaded else time.time_ns()
+        loaded = mark, max(compiled.st_ctime_ns, _BEGAN_NS) if compiled else at_latest
         _loaded.put(path, loaded)
     return loaded[1]
 
