@@ -255,14 +255,13 @@ def test_a_class_counts_that_a_library_finds_in_the_script(
 def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
-    app = project.load(program("import pydantic", f"return {FIND_NET}().get()"))
-    script_of(project, monkeypatch, NET.format(1), has_file=True).SIZE = 0
-    monkeypatch.setattr(imports, "_BEGAN_NS", 0)
-    assert (app.f(), app.f.explain().reason) == (1, "not stored")
+    above = f"import pydantic\nget = cache.cached(lambda: {FIND_NET}().get())"
+    get = project.load(program(above, "return")).get
+    for n, reason in ((1, "not stored"), (2, "hit")):  # the second as by ``%run``
+        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
+        monkeypatch.setattr(imports, "_BEGAN_NS", 0)
+        assert (get(), get.explain().reason) == (n, reason)
     assert "main.py was edited after its import" in caplog.text
-    script_of(project, monkeypatch, NET.format(2), has_file=True).SIZE = 0  # as by ``%run``
-    monkeypatch.setattr(imports, "_BEGAN_NS", 0)
-    assert (app.f(), bool(app.f.explain())) == (2, True)
 
 
 def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(

@@ -105,11 +105,10 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
     split, shared = (checked_names(name, options.get(name, ())) for name in ("split", "shared"))
-    batching = Batching(batch_size, progress, split, shared)
     if both := set(split) & set(shared):
         raise ValueError(f"{min(both)!r} cannot be both split and shared")
     others = {name: value for name, value in options.items() if name not in Batching._fields}
-    return Caching(batching=batching, **others)
+    return Caching(batching=Batching(batch_size, progress, split, shared), **others)
 
 
 def calls_of(
@@ -187,7 +186,8 @@ class BatchedCalls(CachedCalls):
         given = self._parameters.given(args, kwargs)
         if len(given.items) != 1:
             raise ValueError("each item has a key of its own: pass key_for() a list of one")
-        return self._calls(given, self._shared(given), torch_mode())[0].key
+        shared = self._keys.scheme.without_items(*given.shared())
+        return self._calls(given, shared, torch_mode())[0].key
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Count the items that would miss, and explain the first of them."""
@@ -221,16 +221,12 @@ class BatchedCalls(CachedCalls):
 
     # --- keys -----------------------------------------------------------------------------------
 
-    def _shared(self, given: Given) -> Call:
-        """Derive the part of the key that all items share. Custom keys have no such part."""
-        return self._keys.scheme.without_items(*given.shared())
-
     def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
         """Return a `Call` with a complete key for each item. This reads files.
 
         Args:
             given: The arguments. In each returned call, the item replaces the list.
-            shared: The result of `_shared`.
+            shared: The part of the key that all items share. Custom keys have no such part.
             mode: The `torch_mode` of the caller's thread, which may not be this thread.
         """
         calls = [Call(*arguments) for arguments in given.each()]
@@ -245,7 +241,7 @@ class BatchedCalls(CachedCalls):
         """
         if self._payoff.has_slow_keys:
             yield from own_turn()
-        shared = self._shared(given)
+        shared = self._keys.scheme.without_items(*given.shared())
         self._payoff.has_slow_keys = shared.check_s > NOTICED_S
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()

@@ -128,9 +128,9 @@ class Explainer:
             self._unstored.put(key, "")
         return self.catalog.add_version(next(iter(records.values())), symbols, flags)
 
-    def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
+    def _outdated(self, call: Call, entry: Envelope) -> Procedure[list[str]]:
         """Return the labels of the traced inputs that have changed since a result was stored."""
-        if entry is None or not entry.metadata.trace:
+        if not entry.metadata.trace:
             return []
         if (trace := unpacked(entry.metadata.trace)) is None:
             return ["the format of its trace"]

@@ -141,8 +141,7 @@ class Run:
         """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
         now = sys.modules.copy() if self._modules else {}
         new = (name for name in now if name not in self._modules)
-        modules = [name for name in new if globals_in(now[name]) and is_users(now[name])]
-        if modules:
+        if modules := [name for name in new if globals_in(now[name]) and is_users(now[name])]:
             yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
 
     def after_imports(self, late: ImportedLate) -> Procedure[Call]:
@@ -155,8 +154,7 @@ class Run:
         if not self._modules:
             raise late
         call = self._call
-        older = self._modules.values()
-        fuller = yield from completed(self._keys, default.after_imports(call, late, older))
+        fuller = yield from completed(self._keys, default.after_imports(call, late, self._modules))
         # Last, so that this also finds what has changed before the line above.
         after = yield from completed(self._keys, default.probed_again(call))
         default.check_files(call, after, self._watch)
@@ -244,7 +242,7 @@ class Run:
         sources = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
         self._note_inputs(sources | loaded_by((), [IMPORTS]), Reader.USER)
         if not script:  # a notebook has no file to stand for its code
-            in_cells = (name.split(":") for name in plugins if name.startswith(f"{SCRIPT}:"))
+            in_cells = (tuple(name.split(":")) for name in plugins if f"{SCRIPT}:" in name)
             self._caveats += self._default.unreached(call, in_cells)
         for path in imports.sought_in_vain(self._watch.imports):
             self._watch.note_absent(path, Reader.USER)

@@ -203,10 +203,7 @@ class Catalog:
         data = packed(Symbols(shortened(symbols)))
         kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
-        write = OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s)
-        write.until = now + MAX_WRITE_S
-        with suppress(TierclusterError):
-            yield write
+        yield from _tried(OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s))
 
     def forget_version(self) -> None:
         """Make the next `add_version` store the code's hashes again, as they may be deleted."""
@@ -530,8 +527,11 @@ def _key(start: str, name: str) -> bytes:
 def _note(
     key: bytes, data: bytes, flags: bytes = RAW_FLAGS, ttl_s: float | None = KEPT_S
 ) -> Procedure[None]:
+    return _tried(StoreOp(Mode.SET, (key,), (data,), flags, ttl_s))
+
+
+def _tried(write: StoreOp) -> Procedure[None]:
     """Write a catalog entry, waiting at most MAX_WRITE_S and ignoring failures."""
-    write = StoreOp(Mode.SET, (key,), (data,), flags, ttl_s)
     write.until = monotonic() + MAX_WRITE_S
     with suppress(TierclusterError):
         yield write

@@ -514,9 +514,7 @@ def _on_listdir(frame: FrameType, path: Any) -> None:
         _note_listing(frame, Listing(slashed(os.fsdecode(path or ".")), "*"))
 
 
-def _on_glob(
-    frame: FrameType, pattern: Any, recursive: bool, root: Any, descriptor: object
-) -> None:
+def _on_glob(frame: FrameType, pattern: Any, recursive: bool, root: Any, dir_fd: object) -> None:
     _note_listing(frame, Listing.of(os.fsdecode(pattern), os.fsdecode(root or "")))
 
 

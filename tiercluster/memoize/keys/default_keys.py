@@ -628,20 +628,20 @@ class DefaultKeys:
             call = self.call(call.args, call.kwargs)
         return call
 
-    def after_imports(self, call: Call, late: ImportedLate, older: Iterable[object]) -> Call:
+    def after_imports(self, call: Call, late: ImportedLate, older: Mapping[str, object]) -> Call:
         """Derive a call's key again, to cover the modules that its run has just imported.
 
         Args:
             call: The call from before the run.
             late: The error that `after` has raised.
-            older: The modules that were loaded before the run.
+            older: The modules that were loaded before the run, by name.
 
         Raises:
             ImportedLate: The new key is not certain to describe what the function has read.
         """
         now = self.call(call.args, call.kwargs)
         now.modules = call.modules
-        ids = {id(globals_in(module)) for module in older}
+        ids = {id(globals_in(module)) for module in older.values()}
         importers = {label for reach in call.reaches for label in reach.importers}
         differing = (label for label, _ in now.inputs.items() - call.inputs.items())
         if (
@@ -1058,7 +1058,7 @@ class DefaultKeys:
                 f"the {listed(changed)} changed while it was running; call it again afterwards"
             )
 
-    def unreached(self, call: Call, found: Iterable[Sequence[str]]) -> Iterator[Caveat]:
+    def unreached(self, call: Call, found: Iterable[tuple[str, ...]]) -> Iterator[Caveat]:
         """Yield a warning for each class or function that a run has found, and the key lacks.
 
         ``found`` holds their modules and names. A saved model, for one, holds only the names of the
@@ -1092,12 +1092,9 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:
 
 
 def _outdated_memo(memo: Any, since: str) -> Caveat:
-    if type(memo) is not MEMO:
-        name = memo.name
-        reset = f"reset {name}"
-    else:
-        name = getattr(memo, "__name__", "the helper")
-        reset = f"call {name}.cache_clear()"
+    is_helper = type(memo) is MEMO
+    name = getattr(memo, "__name__", "the helper") if is_helper else memo.name
+    reset = f"call {name}.cache_clear()" if is_helper else f"reset {name}"
     what = f"may store what {{}} remembers from before {since}"
     return Caveat(what, name, f"If that is outdated, {reset} and clear() this function", name)
 

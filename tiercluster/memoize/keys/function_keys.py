@@ -128,14 +128,7 @@ class FunctionKeys:
         self.template = None
         if key is None:
             self.scheme = DefaultKeys(
-                function,
-                self.name,
-                self.prefix,
-                tracking=tracking,
-                options=options,
-                caveats=self.caveats,
-                watch=watch,
-                checkout=checkout,
+                function, self.name, self.prefix, tracking, options, self.caveats, checkout, watch
             )
         else:
             arguments = self._arguments_for([key] if isinstance(key, str) else [])
@@ -298,12 +291,9 @@ class _TemplateArguments:
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             own = signature_of(function, follow_wrapped=False)
             listed = own.parameters.values()
-            defaults = {
-                parameter.name: parameter.default
-                for parameter in listed
-                if parameter.default is not parameter.empty
-            }
-            self._defaults = defaults | self._defaults
+            for parameter in listed:
+                if parameter.default is not parameter.empty:
+                    self._defaults.setdefault(parameter.name, parameter.default)
             is_open = any(parameter.kind in VARIADIC for parameter in listed)
             if not is_open and names <= own.parameters.keys():
                 self._signature = own
