@@ -160,7 +160,8 @@ def test_a_request_for_known_code_or_for_data_does_not_make_other_modules_count(
     above = "import base, pandas, plugin, shop\nfrom importlib import resources\n"
     above += f"first = cache.cached(lambda: bool({ASK}))"
     for n, runs in ((1, 1), (2, 0)):
-        files = {"plugin.py": "apply = lambda: 1", "base.py": f"N = {n}", "shop/__init__.py": ""}
+        plugin = "plugin = apply = lambda: 1"  # the module's own name asks for nothing in it
+        files = {"plugin.py": plugin, "base.py": f"N = {n}", "shop/__init__.py": ""}
         app = project.load(program(above, body), files)
         assert (app.first(), app.f(), len(app.RUNS)) == (True, 1, runs)
 
@@ -282,6 +283,35 @@ def test_the_script_counts_if_the_users_code_asks_for_it(
     for n in (1, 2):
         app = project.load(program(ABOVE, body))
         script_of(project, monkeypatch, f"get = lambda: {n}", has_file=True)
+        assert app.f() == n
+
+
+@pytest.mark.parametrize(
+    ("found", "given"),
+    [
+        (
+            "getattr(importlib.import_module(x['module']), x['class'])",
+            {"module": "__main__", "class": "Net"},
+        ),
+        ("pydoc.locate(x)", "__main__.Net"),
+    ],
+)
+def test_a_class_of_the_script_counts_that_an_argument_names(
+    project: Project, monkeypatch: pytest.MonkeyPatch, found: str, given: object
+) -> None:
+    for n, size, runs in ((1, 10, 1), (1, 10, 0), (2, 10, 1), (2, 20, 1)):
+        app = project.load(program(ABOVE, f"return {found}().get()"))
+        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        assert (app.f(given), len(app.RUNS)) == (size + n, runs)
+
+
+def test_the_script_counts_if_a_plugin_calls_back_into_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plugin = "import base\ndef apply(x): return base.hook()"
+    for n in (1, 2):
+        app = app_of(project, "import_module", {"plugin.py": plugin})
+        script_of(project, monkeypatch, f"import base\nbase.hook = lambda: {n}", has_file=True)
         assert app.f() == n
 
 
@@ -463,19 +493,22 @@ def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str)
         assert (app.f(), len(app.RUNS)) == (n, runs)
 
 
-@pytest.mark.parametrize("member", ["def get(self, n=N): return n", "get = lambda _, n=N: n"])
-def test_a_default_counts_in_a_method_that_a_plugin_uses(
-    project: Project, monkeypatch: pytest.MonkeyPatch, member: str
-) -> None:
+def test_a_method_with_a_memo_does_not_keep_a_plugin_from_hitting(project: Project) -> None:
     files = {
         "plugin.py": "import base\ndef apply(x): return base.Net().get()",
-        "base.py": f"import os\nN = os.environ['OFFSET']\nclass Net:\n {member}",
+        "base.py": "class Net:\n def get(self, memo={}): return memo.setdefault(0, 1)",
     }
-    for n, runs in (("1", 1), ("2", 1), ("1", 0)):
-        monkeypatch.setenv("OFFSET", n)
+    for runs in (1, 0):
         app = app_of(project, "import_module", files)
         import_module("base")
-        assert (app.f(), len(app.RUNS)) == (n, runs)
+        assert (app.f(), len(app.RUNS)) == (1, runs)
+
+
+def test_a_request_for_a_module_leaves_the_callers_variables_alone(project: Project) -> None:
+    body = (
+        "given = locals()\n del given['x']\n importlib.import_module('base')\n return list(given)"
+    )
+    assert project.load(program("import base, importlib", body), FILES).f() == []
 
 
 def test_a_variable_without_a_hash_gets_the_same_warning_in_a_plugin(

@@ -495,8 +495,6 @@ class BatchedCalls(CachedCalls):
         Returns:
             For each item, a `Computed` to store, or an `Outcome` if it stays uncached.
         """
-        api = self._api
-        name = self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
         # For default keys, `Run.after` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
@@ -510,13 +508,13 @@ class BatchedCalls(CachedCalls):
             busy_s /= len(calls)
         computed = unshielded(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)
-        traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
+        traces: list[bytes] = yield from self._api.best_effort(tracing, [], subject=self._keys.name)
         is_unchanged &= bool(traces)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
         if any(prepared) and mode == switches.ON:
             yield from self._decorated.misses.note_run(calls, cost_s, total)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
-        persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
+        persist = self._api.persists(self._caching.persist, cost_s * total) or self._caching.persist
         results: list[Computed | Outcome] = []
         for at, (row, metadata) in enumerate(zip(computed, prepared, strict=True)):
             if metadata is None:

@@ -678,13 +678,11 @@ class CachedCalls:
         They are found by a shared tag, by the pattern of the key template, or by the prefix of the
         default keys.
         """
-        api = self._api
-        keys = self._keys
-        if keys.own_tag is not None:
-            return api.tags.invalidate(keys.own_tag)
-        if keys.pattern is not None:
-            return scans.delete_selected(api, keys.pattern.selector(api.space))
-        return scans.delete_prefix(api, keys.prefix + "{")
+        if self._keys.own_tag is not None:
+            return self._api.tags.invalidate(self._keys.own_tag)
+        if self._keys.pattern is not None:
+            return scans.delete_selected(self._api, self._keys.pattern.selector(self._api.space))
+        return scans.delete_prefix(self._api, self._keys.prefix + "{")
 
 
 class UncachedCalls:

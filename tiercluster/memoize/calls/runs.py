@@ -15,7 +15,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.libraries import content_of
-from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.code.origins import definitions_in, globals_in, is_users, script_of
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
@@ -23,13 +23,7 @@ from tiercluster.memoize.inputs.named_files import Names
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
-from tiercluster.memoize.keys.default_keys import (
-    Call,
-    DefaultKeys,
-    ImportedLate,
-    listed,
-    note_empty,
-)
+from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach import imports
 from tiercluster.memoize.reach.draws import may_run
@@ -230,7 +224,8 @@ class Run:
 
         A loader may have kept a plugin, so one also counts if an argument or dotted text names it.
         """
-        named = imports.files_behind(text for text in names.texts if "." in text or ":" in text)
+        dotted = {text for text in names.texts if "." in text or ":" in text}
+        named = imports.files_behind(dotted)
         known = {slashed(code.co_filename) for code in names.codes}
         known.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
         new = (plugins - (known - named)).union(filter(LOADED_BY_RUNS.get, plugins))
@@ -238,6 +233,8 @@ class Run:
         if not (new or call.computed_imports):
             self._note_inputs(imports.unedited(plugins - script), Reader.USER)
             return call
+        if any(SCRIPT in text for text in names.texts | self._watch.imports):
+            plugins = plugins | script | definitions_in(SCRIPT, dotted | names.given)
         modules = imports.loaded_modules(plugins, call.has_source_of)
         sources = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
         self._note_inputs(sources | loaded_by((), [IMPORTS]), Reader.USER)
@@ -259,7 +256,7 @@ class Run:
             call: The call.
             known: The globals of the plugins and of the user's other modules; see `loaded_modules`.
             asked: The plugins that this run has got or names. The modules that runs have loaded
-                count, too, and the globals that earlier runs have asked for.
+                count, too, and all callables that were asked for by name.
             names: The call's strings.
         """
         default = self._default
@@ -268,9 +265,11 @@ class Run:
         uses = {path: imports.source_naming(path, known[path], words) for path in paths}
         sources = {path: content_of(path) + uses[path] for path in paths}
         in_full = default.with_plugins(call, sources, known)
+        if any(map(script_of, in_full.reaches[-1].functions)):  # such as a callback
+            self._note_inputs(imports.unedited(imports.files_behind([SCRIPT])), Reader.USER)
         self._caveats += default.unanswered(default.note_globals(in_full, self._watch))
         call = default.with_plugins(call, {path: uses[path] for path in asked or paths}, known)
-        note_empty(call.reaches[-1].memo_options.keys() - self._filled)
+        default.note_empty(call.reaches[-1].memo_options.keys() - self._filled)
         return call
 
     def _note_inputs(self, names: set[str], reader: Reader) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib.util import find_spec
@@ -46,6 +46,13 @@ def globals_in(module: object) -> dict[str, Any]:
     is_module = issubclass(type(module), ModuleType)
     known: dict[str, Any] = _MODULE_DICT.__get__(module) if is_module else {}
     return known
+
+
+def definitions_in(module: str, texts: Iterable[str]) -> set[str]:
+    """Return the callables of a loaded module that these strings name, as in ``envs.grid:Grid``."""
+    known = globals_in(sys.modules.get(module))
+    words = {word for text in texts if text != module for word in re.split("[.:]", text)}
+    return {f"{module}:{word}" for word in words if callable(known.get(word))}
 
 
 def is_installed(path: str) -> bool:

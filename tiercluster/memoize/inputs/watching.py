@@ -36,6 +36,7 @@ from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     STANDARD_LIBRARY,
     THIS_LIBRARY,
+    definitions_in,
     file_of,
     globals_in,
     is_in_library,
@@ -142,7 +143,7 @@ class Watch:
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import, or that `import_module` was asked for.
         plugins: The files of the user's modules that the run has got, but by no import statement.
-            Also the globals that a loader has asked a loaded module for, as in ``envs.grid:Grid``.
+            Also the callables that a library has asked a loaded module for, as in ``envs:Grid``.
         globals: The valid hashes of each variable that plugins read, by ``module.name``.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
@@ -564,22 +565,22 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
         watch.imports.add(module)
     loaded: Any = sys.modules.get(module)  # if it is not, `_on_exec` will see it
     if (known := globals_in(loaded)) and is_users(loaded):
-        names = (name for name in _words_of_loader(frame) if name in known)
-        wanted = [f"{module}:{name}" for name in names if not globals_in(known[name])]
+        wanted = definitions_in(module, _texts_of_loader(frame))
         for plugin in filter(None, (file_of(known), *wanted)):
             _note_plugin(frame, plugin)
 
 
-def _words_of_loader(frame: FrameType) -> list[str]:
-    """Return the parts of dotted names that the caller of `import_module` holds.
+def _texts_of_loader(frame: FrameType) -> list[str]:
+    """Return the strings that a library holds while it calls `import_module`.
 
     A loader such as `gym.make` holds the name of what it wants, as in ``envs.grid:Grid``. An entry
     point holds it in an attribute. Containers are not searched, since a loop may ask for each row.
     """
     *_, (caller, _) = islice(walk_stack(frame), 3)  # `import_module` itself takes two frames
-    held = (*caller.f_locals.values(), *attributes(caller.f_locals.get("self")).values())
-    texts = (text for text in held if type(text) is str and len(text) <= MAX_NAME_CHARS)
-    return re.split("[.:]", ".".join(texts))
+    # Before Python 3.13, reading a frame's variables changes its `locals()`, and keeps them alive.
+    own = {} if is_users_frame(caller) else caller.f_locals
+    held = (*own.values(), *attributes(own.get("self")).values())
+    return [text for text in held if type(text) is str and len(text) <= MAX_NAME_CHARS]
 
 
 def _on_exec(frame: FrameType, code: CodeType) -> None:

@@ -257,9 +257,7 @@ class Call:
     @property
     def looks_outside(self) -> bool:
         """Whether the key depends on files, or on anything in ``depends_on``."""
-        return bool(
-            self.paths or [reach for reach in self.reaches if reach.paths or reach.outsides]
-        )
+        return bool(self.paths) or any(reach.paths or reach.outsides for reach in self.reaches)
 
 
 def tracking_of(
@@ -413,13 +411,16 @@ class DefaultKeys:
         for label, variable in reach.variables.items():
             owner, name = variable.place
             qualified = f"{classes[owner]}.{name}" if owner in classes else label.partition(" ")[2]
-            file = file_of(globals_in(module_and_path(qualified)[0]))
-            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary:
+            module, path = module_and_path(qualified)
+            file = file_of(globals_in(module))
+            is_bound = hasattr(type(static_attribute(module, path)), "__get__")
+            is_method = is_bound and owner in classes
+            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
                 continue  # these count by their source, and by what its import has read
             if not any(name in code.altered for code in call.reaches):
                 watch.globals[qualified] = [self._hash_global(qualified)]
             elif not any(label in own.symbols for own in keyed):
-                yield Caveat(UNNOTICED, f"the {label}", "List that in depends_on=", qualified)
+                yield Caveat(UNNOTICED, f"the {label}", "List its inputs in depends_on=", qualified)
 
     def _settings(self, call: Call) -> dict[str, str]:
         strings = set[str]().union(*(reach.strings for reach in call.own_reaches))
@@ -959,6 +960,10 @@ class DefaultKeys:
             if since:
                 yield _outdated_memo(memo, since)
 
+    def note_empty(self, memos: Iterable[Any]) -> None:
+        """Tell `check_memos` that these helpers were empty when the latest run began."""
+        _memo_inputs.update({memo: Recent(files.MAX_FILES) for memo in memos})
+
     # --- after the function has run -------------------------------------------------------------
 
     def check_arguments(self, call: Call) -> None:
@@ -1074,11 +1079,6 @@ class DefaultKeys:
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle or a name, and will not notice edits of it"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
-
-
-def note_empty(memos: Iterable[Any]) -> None:
-    """Tell `check_memos` that these helpers were empty when the latest run began."""
-    _memo_inputs.update({memo: Recent(files.MAX_FILES) for memo in memos})
 
 
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:

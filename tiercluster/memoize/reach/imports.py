@@ -102,12 +102,11 @@ def loaded_modules(plugins: Iterable[str], is_keyed: Callable[[str], bool]) -> d
     """
     found = {path: {"__name__": path, "__file__": path} for path in plugins}  # as after `runpy`
     for module in list(sys.modules.values()):
-        if not (path := file_of(known := globals_in(module))):
-            continue
+        path = file_of(globals_in(module)) or ""
         if (package := package_with(module)) in ("", SCRIPT) or is_keyed(package):
             found.pop(path, None)
-        else:
-            found[path] = known
+        elif path:
+            found[path] = globals_in(module)
     return found
 
 
@@ -116,7 +115,7 @@ def unedited(paths: set[str]) -> set[str]:
     for known in map(globals_in, sys.modules.copy().values()):
         status = status_of(path) if (path := file_of(known) or "") in paths else None
         if status and status.st_ctime_ns > _loaded_at(path, known):
-            raise SerializationError(f"{path} was edited after its import; reload that module")
+            raise SerializationError(f"{path} was edited after its import; reload it, or restart")
     return paths
 
 
