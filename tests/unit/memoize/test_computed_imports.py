@@ -224,7 +224,7 @@ def test_an_entry_point_counts_with_its_helpers_although_its_module_is_known(
         assert project.load(program(above, body), files).f() == n
 
 
-def script_of(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_file: bool) -> Any:
+def run_script(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_file: bool) -> Any:
     """Run ``text`` as the main program of a project, or as a notebook's cell."""
     script = ModuleType("__main__")
     path = project.checkout / "main.py"
@@ -248,7 +248,7 @@ def test_a_class_counts_that_a_library_finds_in_the_script(
     above = f"import pydantic\nload = lambda: {FIND_NET}\nload = {load}"
     for n, size, runs in ((1, 10, 2), (1, 10, 0), (2, 10, 2), (2, 20, 2)):
         app = project.load(program(above, "return load()().get()"))
-        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
         assert (app.f(1), app.f(2), len(app.RUNS)) == (size + n, size + n, runs)
     assert caplog.messages == []
 
@@ -259,7 +259,7 @@ def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
     above = f"import pydantic\nget = cache.cached(lambda: {FIND_NET}().get())"
     get = project.load(program(above, "return")).get
     for n, reason in ((1, "not stored"), (2, "hit")):  # the second as by ``%run``
-        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
+        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
         monkeypatch.setattr(imports, "_BEGAN_NS", 0)
         assert (get(), get.explain().reason) == (n, reason)
     assert "main.py was edited after its import" in caplog.text
@@ -272,7 +272,7 @@ def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(
     body = "return bool(pandas.compat._optional.import_optional_dependency(Net.__module__))"
     for n, runs in ((1, 1), (2, 0)):
         app = project.load(program("import pandas", body))
-        app.Net = script_of(project, monkeypatch, f"{NET.format(0)}\nN = {n}", has_file=True).Net
+        app.Net = run_script(project, monkeypatch, f"{NET.format(0)}\nN = {n}", has_file=True).Net
         assert (app.f(), len(app.RUNS)) == (True, runs)
 
 
@@ -282,7 +282,7 @@ def test_the_script_counts_if_the_users_code_asks_for_it(
     body = "return getattr(importlib.import_module('__main__'), 'teg'[::-1])()"
     for n in (1, 2):
         app = project.load(program(ABOVE, body))
-        script_of(project, monkeypatch, f"get = lambda: {n}", has_file=True)
+        run_script(project, monkeypatch, f"get = lambda: {n}", has_file=True)
         assert app.f() == n
 
 
@@ -301,7 +301,7 @@ def test_a_class_of_the_script_counts_that_an_argument_names(
 ) -> None:
     for n, size, runs in ((1, 10, 1), (1, 10, 0), (2, 10, 1), (2, 20, 1)):
         app = project.load(program(ABOVE, f"return {found}().get()"))
-        script_of(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
         assert (app.f(given), len(app.RUNS)) == (size + n, runs)
 
 
@@ -311,7 +311,7 @@ def test_the_script_counts_if_a_plugin_calls_back_into_it(
     plugin = "import base\ndef apply(x): return base.hook()"
     for n in (1, 2):
         app = app_of(project, "import_module", {"plugin.py": plugin})
-        script_of(project, monkeypatch, f"import base\nbase.hook = lambda: {n}", has_file=True)
+        run_script(project, monkeypatch, f"import base\nbase.hook = lambda: {n}", has_file=True)
         assert app.f() == n
 
 
@@ -319,7 +319,7 @@ def test_the_script_counts_if_a_plugin_calls_back_into_it(
 def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_advice_ends(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, advice: str
 ) -> None:
-    script_of(project, monkeypatch, NET.format(1), has_file=False).SIZE = 0
+    run_script(project, monkeypatch, NET.format(1), has_file=False).SIZE = 0
     above = "import pydantic\nfrom __main__ import Net"
     app = project.load(program(above, f"return {FIND_NET}().get()", advice))
     assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)

@@ -186,8 +186,7 @@ class BatchedCalls(CachedCalls):
         given = self._parameters.given(args, kwargs)
         if len(given.items) != 1:
             raise ValueError("each item has a key of its own: pass key_for() a list of one")
-        shared = self._keys.scheme.without_items(*given.shared())
-        return self._calls(given, shared, torch_mode())[0].key
+        return self._calls(given, self._shared(given), torch_mode())[0].key
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Count the items that would miss, and explain the first of them."""
@@ -221,12 +220,16 @@ class BatchedCalls(CachedCalls):
 
     # --- keys -----------------------------------------------------------------------------------
 
+    def _shared(self, given: Given) -> Call:
+        """Derive the part of the key that all items share. Custom keys have no such part."""
+        return self._keys.scheme.without_items(*given.shared())
+
     def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
         """Return a `Call` with a complete key for each item. This reads files.
 
         Args:
             given: The arguments. In each returned call, the item replaces the list.
-            shared: The part of the key that all items share. Custom keys have no such part.
+            shared: The result of `_shared`.
             mode: The `torch_mode` of the caller's thread, which may not be this thread.
         """
         calls = [Call(*arguments) for arguments in given.each()]
@@ -241,7 +244,7 @@ class BatchedCalls(CachedCalls):
         """
         if self._payoff.has_slow_keys:
             yield from own_turn()
-        shared = self._keys.scheme.without_items(*given.shared())
+        shared = self._shared(given)
         self._payoff.has_slow_keys = shared.check_s > NOTICED_S
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()

@@ -226,9 +226,9 @@ class Run:
         """
         dotted = {text for text in names.texts if "." in text or ":" in text}
         named = imports.files_behind(dotted)
-        known = {slashed(code.co_filename) for code in names.codes}
-        known.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
-        new = (plugins - (known - named)).union(filter(LOADED_BY_RUNS.get, plugins))
+        keyed = {slashed(code.co_filename) for code in names.codes}
+        keyed.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
+        new = (plugins - (keyed - named)).union(filter(LOADED_BY_RUNS.get, plugins))
         script = imports.files_behind([SCRIPT])
         if not (new or call.computed_imports):
             self._note_inputs(imports.unedited(plugins - script), Reader.USER)
@@ -236,8 +236,8 @@ class Run:
         if any(SCRIPT in text for text in names.texts | self._watch.imports):
             plugins = plugins | script | definitions_in(SCRIPT, dotted | names.given)
         modules = imports.loaded_modules(plugins, call.has_source_of)
-        sources = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
-        self._note_inputs(sources | loaded_by((), [IMPORTS]), Reader.USER)
+        paths = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
+        self._note_inputs(paths | loaded_by((), [IMPORTS]), Reader.USER)
         if not script:  # a notebook has no file to stand for its code
             in_cells = (tuple(name.split(":")) for name in plugins if f"{SCRIPT}:" in name)
             self._caveats += self._default.unreached(call, in_cells)
