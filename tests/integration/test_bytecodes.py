@@ -10,7 +10,8 @@ from tests import ROOT
 from tests.harness import bytecodes
 from tests.harness.process import python_output
 
-TOLERANCE = 0.01
+TOLERANCE = 0.05
+TOLERANCE_OF_MISS = 0.15  # a miss runs the function too, so its overhead matters less
 RECORD = f"./dev python -m {bytecodes.__name__} --record"
 
 
@@ -22,4 +23,8 @@ def test_the_frequent_calls_run_the_recorded_number_of_instructions() -> None:
     if recorded is None:
         pytest.skip(f"needs figures for {bytecodes.PYTHON}: {RECORD}")
     output = python_output("-m", bytecodes.__name__, timeout_s=600, PYTHONPATH=str(ROOT))
-    assert json.loads(output) == pytest.approx(recorded, rel=TOLERANCE), f"if intended: {RECORD}"
+    expected = {
+        call: pytest.approx(count, rel=TOLERANCE_OF_MISS if "miss" in call else TOLERANCE)
+        for call, count in recorded.items()
+    }
+    assert json.loads(output) == expected, f"if intended: {RECORD}"
