@@ -6,7 +6,8 @@ Run as a program, this prints the keys of all kinds as JSON.
 import json
 from typing import NamedTuple
 
-from tiercluster.memoize.hashing.fingerprints import Description, Labels
+from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.reach.variables import Reading
 
 

@@ -25,7 +25,7 @@ from tiercluster.memoize.calls import former_homes, single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.catalog.catalog import Catalog
-from tiercluster.memoize.code.origins import portable
+from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import home_at
 
 Patch = pytest.MonkeyPatch
@@ -465,7 +465,9 @@ def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_pa
     (tmp_path / "link").symlink_to(tmp_path / "books/old")
 
     def is_direct(way: str, checkout: str = f"{tmp_path}/") -> bool:
-        return portable(f"{tmp_path}/{way}/a", checkout) == portable(f"{checkout}a", checkout)
+        return portable_path(f"{tmp_path}/{way}/a", checkout) == portable_path(
+            f"{checkout}a", checkout
+        )
 
     assert [*map(is_direct, ("books/..", "books/old/../..", "link/.."))] == [True, True, False]
     assert is_direct("books/../lib", f"{tmp_path}/lib/")

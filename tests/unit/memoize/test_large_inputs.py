@@ -24,7 +24,8 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import columns, states
-from tiercluster.memoize.hashing.fingerprints import Description, Labels
+from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.values import digests
 
 ROWS = 9000  # more than a batch of rows, a tile of a frame, and the smallest remembered buffer
@@ -196,7 +197,7 @@ def test_a_change_of_one_weight_is_noticed_by_every_route(project: Project) -> N
 
 
 def key(value: Any) -> bytes:
-    return Description(Labels(), {}).argument(value).digest
+    return Description(Labels(), {}).fingerprint_argument(value).digest
 
 
 def counted(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[None]:

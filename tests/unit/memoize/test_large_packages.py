@@ -150,9 +150,9 @@ def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[str] = []
-    content = libraries.content_of
+    content = libraries.read_or_empty
     summary = summaries.Summary
-    monkeypatch.setattr(packages, "content_of", lambda path: read.append(path) or content(path))
+    monkeypatch.setattr(packages, "read_or_empty", lambda path: read.append(path) or content(path))
     monkeypatch.setattr(summaries, "Summary", lambda of: read.append(of.qualified) or summary(of))
     app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
     for n in (1, 2):

@@ -11,7 +11,7 @@ import sys
 from types import FrameType, MethodType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.reach.reach import Tracked
 
 
@@ -63,6 +63,6 @@ def _rebind(old: Any, new: Any) -> None:
     An update in place is impossible, because an object cannot change its type.
     """
     for module in list(sys.modules.values()):
-        if issubclass(type(module), ModuleType) and is_users(module):
+        if issubclass(type(module), ModuleType) and is_user_code(module):
             variables = vars(module)
             variables.update({name: new for name, value in list(variables.items()) if value is old})

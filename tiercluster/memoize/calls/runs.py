@@ -14,8 +14,8 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.libraries import content_of
-from tiercluster.memoize.code.origins import definitions_in, globals_in, is_users, script_of
+from tiercluster.memoize.code.libraries import read_or_empty
+from tiercluster.memoize.code.origins import definitions_in, globals_in, is_user_code, script_of
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
@@ -135,7 +135,7 @@ class Run:
         """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
         now = sys.modules.copy() if self._modules else {}
         new = (name for name in now if name not in self._modules)
-        if modules := [name for name in new if globals_in(now[name]) and is_users(now[name])]:
+        if modules := [name for name in new if globals_in(now[name]) and is_user_code(now[name])]:
             yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
 
     def after_imports(self, late: ImportedLate) -> Procedure[Call]:
@@ -263,7 +263,7 @@ class Run:
         words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
         paths = asked.union(filter(LOADED_BY_RUNS.get, known), filterfalse(os_path.isabs, known))
         uses = {path: imports.source_naming(path, known[path], words) for path in paths}
-        sources = {path: content_of(path) + uses[path] for path in paths}
+        sources = {path: read_or_empty(path) + uses[path] for path in paths}
         in_full = default.with_plugins(call, sources, known)
         if any(map(script_of, in_full.reaches[-1].functions)):  # such as a callback
             self._note_inputs(imports.unedited(imports.files_behind([SCRIPT])), Reader.USER)

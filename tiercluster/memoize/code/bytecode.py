@@ -102,7 +102,7 @@ class Use(NamedTuple):
     route: Route = ()
     context_methods: tuple[str, ...] = ()  # those that ``with`` calls on the variable itself
 
-    def knowing(self, variables: Collection[str]) -> Use:
+    def with_known_keys(self, variables: Collection[str]) -> Use:
         """Return a copy whose chain of lookups ends before the first key with an unknown value.
 
         In ``config.rates[year]``, the key is known only if ``year`` is among ``variables``.
@@ -112,13 +112,13 @@ class Use(NamedTuple):
         known = takewhile(lambda step: not step.is_variable or step.key in variables, self.route)
         return self._replace(route=tuple(known))
 
-    def inside(self) -> Use:
+    def inside_module(self) -> Use:
         """Turn a use of ``module.x.y`` into the use of ``x.y`` inside that module."""
         is_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
         route = self.route[1:] if is_attribute else ()
         return self._replace(name=self.path[0], path=self.path[1:], route=route)
 
-    def behind(self, attributes: tuple[str, ...]) -> Use:
+    def with_prefix(self, attributes: tuple[str, ...]) -> Use:
         """Return a copy with these attributes after the variable: ``x.y`` becomes ``x.a.y``."""
         route = *(Selector(Lookup.ATTRIBUTE, name) for name in attributes), *self.route
         return self._replace(path=attributes + self.path, route=route)
@@ -143,7 +143,7 @@ class Import(NamedTuple):
     variable: str
 
 
-class Code(NamedTuple):
+class CodeAnalysis(NamedTuple):
     """What `analyze` has found out about a code object, including the code nested in it.
 
     Attributes:
@@ -164,10 +164,10 @@ class Code(NamedTuple):
     assigned: frozenset[str]
     rebound: frozenset[str]
     incremented: frozenset[str]
-    words: frozenset[str]
+    names_read: frozenset[str]
     strings: frozenset[str]
     mentioned: frozenset[str]
-    course: tuple[tuple[Use | Import, bool], ...]
+    events: tuple[tuple[Use | Import, bool], ...]
     size: int
 
 
@@ -183,13 +183,13 @@ class Statement(NamedTuple):
     variable: str
 
     @property
-    def words(self) -> set[str]:
+    def names_read(self) -> set[str]:
         """The variables and attributes that it reads."""
         reads = (use for use in self.uses if use.access is not Access.WRITE)
         return {word for use in reads for word in (use.name, *use.path)}
 
 
-class Step(NamedTuple):
+class Instruction(NamedTuple):
     """A bytecode instruction, normalized across versions of Python.
 
     Attributes:
@@ -210,9 +210,9 @@ def digest_of(described: Any) -> bytes:
 
 
 @lru_cache(MAX_CODES)
-def analyze(code: CodeType) -> Code:
+def analyze(code: CodeType) -> CodeAnalysis:
     """Return the hash of a code object, and the variables, imports and strings that it uses."""
-    steps = _without_class_notes(list(steps_of(code)))
+    steps = _without_class_notes(list(instructions_of(code)))
     course = tuple(_course(steps, code.co_freevars))
     uses = [event for event, _ in course if isinstance(event, Use)]
     imports = [event for event, _ in course if isinstance(event, Import)]
@@ -229,12 +229,12 @@ def analyze(code: CodeType) -> Code:
         words.add("BaseException")
     for nested in (step.argument for step in steps if type(step.argument) is CodeType):
         inner = analyze(nested)
-        uses += (use.knowing(nested.co_freevars) for use in inner.uses)
+        uses += (use.with_known_keys(nested.co_freevars) for use in inner.uses)
         imports += inner.imports
         assigned |= inner.assigned
         rebound |= inner.rebound
         incremented |= inner.incremented
-        words |= inner.words
+        words |= inner.names_read
         strings.update(text.replace(PARAMETER, "") for text in inner.strings)  # it has its own
         mentioned |= inner.mentioned
         size += inner.size
@@ -242,17 +242,17 @@ def analyze(code: CodeType) -> Code:
     unchanged -= {step.argument for step in steps if step.name in (*_STORES, *_DELETES)}
     if any(use.is_global and use.name in _FRAME_READERS for use in uses):
         uses = [use._replace(route=()) for use in uses]
-    return Code(
+    return CodeAnalysis(
         digest=_digest(code, steps),
-        uses=tuple(dict.fromkeys(use.knowing(unchanged) for use in uses)),
+        uses=tuple(dict.fromkeys(use.with_known_keys(unchanged) for use in uses)),
         imports=tuple(imports),
         assigned=frozenset(assigned),
         rebound=frozenset(rebound),
         incremented=frozenset(incremented),
-        words=frozenset(words),
+        names_read=frozenset(words),
         strings=frozenset(strings),
         mentioned=frozenset(mentioned),
-        course=course,
+        events=course,
         size=size,
     )
 
@@ -260,7 +260,7 @@ def analyze(code: CodeType) -> Code:
 @lru_cache(MAX_CODES)
 def statements_of(code: CodeType) -> Sequence[Statement]:
     """Split code into statements, without the code that is nested in it."""
-    steps = list(steps_of(code))
+    steps = list(instructions_of(code))
     statements = []
     uses = []
     for at, step in enumerate(steps):
@@ -279,7 +279,9 @@ def parameters_of(code: CodeType) -> tuple[str, ...]:
     return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
 
 
-def _course(steps: Sequence[Step], cells: Collection[str]) -> Iterator[tuple[Use | Import, bool]]:
+def _course(
+    steps: Sequence[Instruction], cells: Collection[str]
+) -> Iterator[tuple[Use | Import, bool]]:
     """Yield the variable uses and imports in order, each with whether every run reaches it.
 
     Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
@@ -310,7 +312,7 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
         wrapped: The wrapper's names for the wrapped function, since ``retry(f, *args)`` shifts
             nothing.
     """
-    steps = list(steps_of(code))
+    steps = list(instructions_of(code))
     for at, step in enumerate(steps):
         if type(step.argument) is CodeType and name in step.argument.co_freevars:
             if shifts_arguments(step.argument, name, leading, wrapped):
@@ -328,7 +330,7 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
     return False
 
 
-def steps_of(code: CodeType) -> Iterator[Step]:
+def instructions_of(code: CodeType) -> Iterator[Instruction]:
     """Yield the instructions with values in place of indexes, which a docstring would shift."""
     extra = 0  # the effect of the fillers since the last step
     for instruction in dis.get_instructions(code):
@@ -342,27 +344,29 @@ def steps_of(code: CodeType) -> Iterator[Step]:
             effect -= dis.stack_effect(instruction.opcode, instruction.arg)
             for opname, variable in zip(opnames, variables, strict=True):
                 effect += 1 if opname == "LOAD_FAST" else -1
-                yield Step(opname, variable, effect, instruction.offset)
+                yield Instruction(opname, variable, effect, instruction.offset)
                 effect = 0
         elif instruction.opcode in _JUMPS:
-            yield Step(name, instruction.argval, None, instruction.offset)
+            yield Instruction(name, instruction.argval, None, instruction.offset)
         elif instruction.opcode in dis.hasconst:
-            yield Step(name, code.co_consts[instruction.arg or 0], effect, instruction.offset)
+            yield Instruction(
+                name, code.co_consts[instruction.arg or 0], effect, instruction.offset
+            )
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-            yield Step("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
+            yield Instruction("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
         else:
             argument = instruction.argval if instruction.opcode in _NAMED else instruction.arg
-            yield Step(name, argument, effect, instruction.offset)
+            yield Instruction(name, argument, effect, instruction.offset)
 
 
-def _without_class_notes(steps: list[Step]) -> list[Step]:
+def _without_class_notes(steps: list[Instruction]) -> list[Instruction]:
     """Drop the instructions by which a class body assigns its docstring and line number."""
     notes = (("STORE_NAME", "__doc__"), ("STORE_NAME", "__firstlineno__"))
     stores = {at for at, step in enumerate(steps) if step[:2] in notes}
     return [step for at, step in enumerate(steps) if at not in stores and at + 1 not in stores]
 
 
-def _digest(code: CodeType, steps: Sequence[Step]) -> bytes:
+def _digest(code: CodeType, steps: Sequence[Instruction]) -> bytes:
     # Each loop implies this instruction, and patch releases of Python 3.13 place it differently.
     steps = [step for step in steps if step.name != "GET_ITER"]
     offsets = [step.offset for step in steps]
@@ -393,18 +397,18 @@ def _constant(value: Any) -> Any:
     return value
 
 
-def _attributes(steps: Sequence[Step]) -> Iterator[str]:
+def _attributes(steps: Sequence[Instruction]) -> Iterator[str]:
     for before, step in pairwise(steps):
         is_load = step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
         if is_load and not _is_target(before, step):
             yield step.argument
 
 
-def unassigned_parameters(code: CodeType, steps: Sequence[Step]) -> set[str]:
+def unassigned_parameters(code: CodeType, steps: Sequence[Instruction]) -> set[str]:
     return set(parameters_of(code)) - {step.argument for step in steps if step.name in _STORES}
 
 
-def _strings(code: CodeType, steps: Sequence[Step]) -> Iterator[str]:
+def _strings(code: CodeType, steps: Sequence[Instruction]) -> Iterator[str]:
     parameters = unassigned_parameters(code, steps)
     pieces = set[int]()  # of f-strings
     for at, step in reversed(list(enumerate(steps))):
@@ -413,14 +417,16 @@ def _strings(code: CodeType, steps: Sequence[Step]) -> Iterator[str]:
             values = step.argument if is_many else (step.argument,)
             yield from (value for value in values if type(value) is str)
         elif step.name == "BUILD_STRING":
-            spans = list(spans_of(steps, at, step.argument))[::-1]
+            spans = list(operand_spans(steps, at, step.argument))[::-1]
             pieces.update(start for start, end in spans if end - start == 1)
             yield "".join(_piece(steps[start:end], parameters) for start, end in spans)
         elif step[:2] == ("BINARY_OP", "+"):
             yield from _summed_name(steps, at, parameters)
 
 
-def _summed_name(steps: Sequence[Step], at: int, parameters: Collection[str]) -> Iterator[str]:
+def _summed_name(
+    steps: Sequence[Instruction], at: int, parameters: Collection[str]
+) -> Iterator[str]:
     """Yield ``"part_" + str(n) + ".csv"`` as an f-string, if more than its suffix is known."""
     ending = steps[at - 1].argument
     if type(ending) is not str or not _END_OF_NAME.fullmatch(ending):
@@ -428,7 +434,7 @@ def _summed_name(steps: Sequence[Step], at: int, parameters: Collection[str]) ->
     text = ""
     first = at
     while steps[at][:2] == ("BINARY_OP", "+"):
-        (second, _), (first, _) = spans_of(steps, at, 2)
+        (second, _), (first, _) = operand_spans(steps, at, 2)
         text = _term(steps[second:at], parameters) + text
         at = second - 1
     text = _term(steps[first : at + 1], parameters) + text
@@ -436,7 +442,7 @@ def _summed_name(steps: Sequence[Step], at: int, parameters: Collection[str]) ->
         yield text
 
 
-def _term(steps: Sequence[Step], parameters: Collection[str]) -> str:
+def _term(steps: Sequence[Instruction], parameters: Collection[str]) -> str:
     """Return one term of a sum of strings as template text, like `_piece`."""
     match [step[:2] for step in steps if step.name != "PRECALL"]:
         case [("LOAD_CONST", str(text))]:
@@ -446,7 +452,7 @@ def _term(steps: Sequence[Step], parameters: Collection[str]) -> str:
     return "{}"
 
 
-def spans_of(steps: Sequence[Step], at: int, count: int) -> Iterator[tuple[int, int]]:
+def operand_spans(steps: Sequence[Instruction], at: int, count: int) -> Iterator[tuple[int, int]]:
     """Yield the range of instructions for each operand of the instruction ``at``, last first.
 
     Each operand, such as a piece of an f-string, has added one value to the stack.
@@ -460,7 +466,7 @@ def spans_of(steps: Sequence[Step], at: int, count: int) -> Iterator[tuple[int, 
         yield at, end
 
 
-def _piece(steps: Sequence[Step], parameters: Collection[str]) -> str:
+def _piece(steps: Sequence[Instruction], parameters: Collection[str]) -> str:
     """Return one piece of an f-string as template text.
 
     Literal text stays. A field with a parameter gets the marker `PARAMETER`, the name and the
@@ -478,12 +484,12 @@ def _piece(steps: Sequence[Step], parameters: Collection[str]) -> str:
     return "{}"
 
 
-def _is_target(before: Step, step: Step) -> bool:
+def _is_target(before: Instruction, step: Instruction) -> bool:
     """Return whether two instructions begin an augmented assignment such as ``x.a += 1``."""
     return before[:2] == ("COPY", 1) and step.name == "LOAD_ATTR"
 
 
-def _use(steps: Sequence[Step], start: int) -> Use:
+def _use(steps: Sequence[Instruction], start: int) -> Use:
     """Follow the value that is loaded at ``start`` to the instruction that consumes it.
 
     Whatever is not recognized is a read.
@@ -531,7 +537,7 @@ def _use(steps: Sequence[Step], start: int) -> Use:
     return use._replace(route=route, context_methods=_context_methods(steps[start + 1 : start + 3]))
 
 
-def _context_methods(steps: Sequence[Step]) -> tuple[str, ...]:
+def _context_methods(steps: Sequence[Instruction]) -> tuple[str, ...]:
     """Return the methods that are called if these two instructions begin a ``with`` statement."""
     # Since Python 3.14, the exit method is loaded first, by its number in a table of CPython.
     match [step[:2] for step in steps]:
@@ -542,7 +548,7 @@ def _context_methods(steps: Sequence[Step]) -> tuple[str, ...]:
     return ()
 
 
-def _route(steps: Sequence[Step], at: int) -> Iterator[Selector]:
+def _route(steps: Sequence[Instruction], at: int) -> Iterator[Selector]:
     """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``at``."""
     while True:
         match [step[:2] for step in steps[at : at + _LONGEST_SELECTOR]]:
@@ -577,13 +583,13 @@ def _pushes(name: str, argument: Any) -> bool:
     return name in ("LOAD_CONST", *_LOADS) or (name in _COLLECTORS and argument == 0)
 
 
-def _target(above: int, step: Step, after: Step) -> str:
+def _target(above: int, step: Instruction, after: Instruction) -> str:
     if above:
         return "" if step.name == "BINARY_OP" else ITEM
     return str(step.argument if step.name == "STORE_ATTR" else after.argument)
 
 
-def _is_write(load: Step, above: int, step: Step, after: Step) -> bool:
+def _is_write(load: Instruction, above: int, step: Instruction, after: Instruction) -> bool:
     match above, step.name:
         case (0, "STORE_ATTR") | (1, "STORE_SUBSCR"):
             return True
@@ -597,7 +603,7 @@ def _is_write(load: Step, above: int, step: Step, after: Step) -> bool:
     return False
 
 
-def _imports(steps: Sequence[Step], at: int) -> Iterator[Import]:
+def _imports(steps: Sequence[Instruction], at: int) -> Iterator[Import]:
     """Yield an `Import` for each variable that the import statement at ``at`` assigns."""
     level, names, module = (step.argument for step in steps[at - 2 : at + 1])
     path: tuple[str, ...] = ()

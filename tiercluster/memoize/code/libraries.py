@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from tiercluster.platforms.paths import os_path
 
 from .bytecode import digest_of
-from .origins import MAX_MODULES, globals_in, is_users_package
+from .origins import MAX_MODULES, globals_in, is_user_package
 
 PYTHON: Final = "Python"  # used as a library's name to mean the interpreter
 
@@ -52,7 +52,7 @@ class Version(NamedTuple):
 def is_library(package: str) -> bool:
     """Return whether a top-level package is neither a part of Python nor the user's own."""
     is_candidate = package.isidentifier() and package not in sys.stdlib_module_names
-    return is_candidate and not is_users_package(package)
+    return is_candidate and not is_user_package(package)
 
 
 def library_version(package: str, distributions: str = "") -> Version:
@@ -129,23 +129,23 @@ def _owners(package: str, names: Iterable[str], records: dict[str, str]) -> list
 
 
 def _names_in(record: str) -> bytes:
-    return content_of(record, "top_level.txt") or content_of(record, "RECORD")
+    return read_or_empty(record, "top_level.txt") or read_or_empty(record, "RECORD")
 
 
 def _version_in(record: str) -> str:
-    metadata = content_of(record, "METADATA") or content_of(record, "PKG-INFO")
-    found = re.search(rb"(?m)^Version: *(\S+)", metadata or content_of(record))
+    metadata = read_or_empty(record, "METADATA") or read_or_empty(record, "PKG-INFO")
+    found = re.search(rb"(?m)^Version: *(\S+)", metadata or read_or_empty(record))
     return os.fsdecode(found[1]) if found else Path(record).stem.partition("-")[2]
 
 
 def _version_of_source(location: str) -> str:
     """Return the version in a package that no installer knows, or else a hash of its main file."""
-    source = content_of(location, "__init__.py") or content_of(location)
+    source = read_or_empty(location, "__init__.py") or read_or_empty(location)
     found = re.search(rb"""(?m)^__version__ *= *["']([\w.+-]+)""", source)
     return found[1].decode() if found else f"build {digest_of(source).hex()[:8]}"
 
 
-def content_of(*segments: str) -> bytes:
+def read_or_empty(*segments: str) -> bytes:
     """Return the bytes of the file at the joined path; none if it cannot be read."""
     with suppress(OSError), open(os_path.join(*segments), "rb", buffering=0) as file:
         return file.read()

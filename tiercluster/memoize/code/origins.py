@@ -80,7 +80,7 @@ def directories_of(package: str) -> list[str]:
     return list(known.get("__path__", ())) if known and _is_users_module(known) else []
 
 
-def is_users(thing: FunctionType | type | ModuleType) -> bool:
+def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
     """Return whether this is the user's own code, whose contents are hashed into keys.
 
     Of a library's code, only the name is hashed.
@@ -105,7 +105,7 @@ def _is_users_class(kind: type) -> bool:
     return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
 
 
-def is_users_frame(frame: FrameType) -> bool:
+def is_user_frame(frame: FrameType) -> bool:
     """Return whether a frame runs the user's own code."""
     return _is_users_module(frame.f_globals)
 
@@ -145,7 +145,7 @@ def _package_of(namespace: Mapping[str, Any]) -> str:
     return str(namespace.get("__name__")).partition(".")[0]
 
 
-def is_users_package(name: str) -> bool:
+def is_user_package(name: str) -> bool:
     """Return whether a top-level package is the user's own, without importing it."""
     if (module := sys.modules.get(name)) is not None:
         return _is_users_module(globals_in(module) or {"__name__": name})
@@ -245,7 +245,7 @@ def _checkout(module: str, file: str) -> str:
     return "" if root.endswith("/") else root + "/"
 
 
-def portable(path: str, checkout: str) -> str:
+def portable_path(path: str, checkout: str) -> str:
     """Return a path in a form that is the same in every checkout of the project.
 
     The checkout's directory is replaced by a NUL, which no real path has. A path outside the
@@ -304,7 +304,7 @@ def _name_of(kind: type, may_be_replaced: bool) -> str:
             a reload or the rerun of a cell.
     """
     found = class_named(name := f"{module_of(kind)}:{kind.__qualname__}")
-    is_known = found is kind or (may_be_replaced and found is not None and is_users(kind))
+    is_known = found is kind or (may_be_replaced and found is not None and is_user_code(kind))
     return name if is_known else name_of(kind)
 
 

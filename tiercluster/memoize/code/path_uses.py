@@ -12,7 +12,14 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
 
-from .bytecode import ITEM, MAX_CODES, Step, spans_of, steps_of, unassigned_parameters
+from .bytecode import (
+    ITEM,
+    MAX_CODES,
+    Instruction,
+    instructions_of,
+    operand_spans,
+    unassigned_parameters,
+)
 
 _LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
 _CALLS = ("PRECALL", "CALL")
@@ -36,7 +43,7 @@ def never_whole(codes: Iterable[CodeType], own: CodeType | None, known: frozense
 def replacements_in(code: CodeType) -> tuple[tuple[str, str], ...]:
     """Return the literal arguments of each call such as ``path.replace("images", "masks")``."""
     found = [pair for inner in _nested(code) for pair in replacements_in(inner)]
-    steps = [step[:2] for step in steps_of(code)] if "replace" in code.co_names else []
+    steps = [step[:2] for step in instructions_of(code)] if "replace" in code.co_names else []
     for at in range(len(steps)):
         match steps[at : at + 3]:
             case [("LOAD_ATTR", "replace"), ("LOAD_CONST", str(old)), ("LOAD_CONST", str(new))]:
@@ -50,7 +57,7 @@ def _nested(code: CodeType) -> list[CodeType]:
 
 @lru_cache(MAX_CODES)
 def _uses_in(code: CodeType, known: frozenset[str]) -> frozenset[tuple[str, bool]]:
-    steps = list(steps_of(code))
+    steps = list(instructions_of(code))
     uses = _Function(steps, known & unassigned_parameters(code, steps)).uses()
     return frozenset(uses).union(*(_uses_in(inner, frozenset()) for inner in _nested(code)))
 
@@ -58,7 +65,7 @@ def _uses_in(code: CodeType, known: frozenset[str]) -> frozenset[tuple[str, bool
 class _Function:
     """The instructions of one function."""
 
-    def __init__(self, steps: Sequence[Step], known: Collection[str]) -> None:
+    def __init__(self, steps: Sequence[Instruction], known: Collection[str]) -> None:
         self._known = [(load, name) for load in ("LOAD_FAST", "LOAD_DEREF") for name in known]
         self._keys = set(_literal_keys(steps))
         self._steps = steps
@@ -127,14 +134,14 @@ class _Function:
         return after.argument == "/" if after.name == "BINARY_OP" else at in self._in_joins
 
 
-def _symbols_of(step: Step) -> list[str]:
+def _symbols_of(step: Instruction) -> list[str]:
     if step.name != "LOAD_CONST":
         return [step.argument] if step.name in _LOADS else []
     values = step.argument if type(step.argument) in (tuple, frozenset) else (step.argument,)
     return [repr(value) for value in values if type(value) is str]
 
 
-def _names_in(steps: Sequence[Step]) -> Iterator[tuple[int, int]]:
+def _names_in(steps: Sequence[Instruction]) -> Iterator[tuple[int, int]]:
     """Yield the first and last instruction of each literal name, or f-string with a suffix."""
     for at, step in enumerate(steps):
         if _is_word(step):
@@ -144,24 +151,24 @@ def _names_in(steps: Sequence[Step]) -> Iterator[tuple[int, int]]:
             and _is_word(steps[at - 1])
             and "." in steps[at - 1].argument
         ):
-            yield min(start for start, _ in spans_of(steps, at, step.argument)), at
+            yield min(start for start, _ in operand_spans(steps, at, step.argument)), at
 
 
-def _literal_keys(steps: Sequence[Step]) -> Iterator[int]:
+def _literal_keys(steps: Sequence[Instruction]) -> Iterator[int]:
     """Yield the instructions that load the word in ``{"data": x}`` or ``"data" in x``."""
     for at, step in enumerate(steps):
         pairs = {"CONTAINS_OP": 1, "BUILD_MAP": step.argument}.get(step.name, 0)
-        for start, end in list(spans_of(steps, at, 2 * pairs))[1::2]:
+        for start, end in list(operand_spans(steps, at, 2 * pairs))[1::2]:
             if end - start == 1 and _is_word(steps[start]) and "/" not in steps[start].argument:
                 yield start
 
 
-def _is_word(step: Step) -> bool:
+def _is_word(step: Instruction) -> bool:
     is_text = step.name == "LOAD_CONST" and type(step.argument) is str
     return is_text and bool(re.search(r"\w", step.argument))
 
 
-def _arguments_of_joins(steps: Sequence[Step]) -> Iterator[int]:
+def _arguments_of_joins(steps: Sequence[Instruction]) -> Iterator[int]:
     """Yield the instructions between the parentheses of ``Path()`` and ``os.path.join()``."""
     for start, step in enumerate(steps):
         is_join = step.argument == "join" and steps[start - 1].argument == "path"

@@ -30,9 +30,9 @@ class Write(NamedTuple):
 
 
 @lru_cache(MAX_CODES)
-def looks_first(code: CodeType, writer: CodeType) -> bool:
+def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     """Return whether code reads something before ``writer``, which it is or calls, writes it."""
-    if code is not writer and writer.co_name not in analyze(code).words:
+    if code is not writer and writer.co_name not in analyze(code).names_read:
         return False
     written = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):

@@ -47,12 +47,12 @@ BOOKKEEPING: Final[Mapping[str, tuple[str, ...]]] = {
 COLLECTING_HOOKS: Final = ("transformers.utils.output_capturing",)
 
 
-def lineage(kind: type) -> list[str]:
+def class_and_base_names(kind: type) -> list[str]:
     """Return ``package.Class`` for a class and each of its bases, nearest first."""
     return [f"{package_of(base)}.{base.__name__}" for base in kind.__mro__]
 
 
 def is_bookkeeping(kind: type, name: str) -> bool:
     """Return whether `BOOKKEEPING` lists an attribute for a class."""
-    owners = (*lineage(kind), *map(package_of, kind.__mro__))
+    owners = (*class_and_base_names(kind), *map(package_of, kind.__mro__))
     return any(name in BOOKKEEPING.get(owner, ()) for owner in owners)

@@ -16,9 +16,9 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, steps_of
-from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.code.writes import Write, looks_first, writes_in
+from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, instructions_of
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.values.classes import MAX_CLASSES
 
 from .bookkeeping import is_bookkeeping
@@ -75,7 +75,7 @@ def _role(kind: type, name: str) -> Role:
         return Role.SCRATCH
     if _CACHE_NAME.search(name):
         return Role.MEMO
-    if is_users(kind) and _is_loaded_by_each_reader(kind, name):
+    if is_user_code(kind) and _is_loaded_by_each_reader(kind, name):
         return Role.LAZY
     if not name.startswith("_"):  # the program may read it without filling it
         return Role.STATE
@@ -84,7 +84,7 @@ def _role(kind: type, name: str) -> Role:
         return Role.LAZY
     if writes and not writes & _CHANGES:
         return Role.MEMO
-    return Role.NOTE if not is_users(kind) and _is_afterthought(kind, name) else Role.STATE
+    return Role.NOTE if not is_user_code(kind) and _is_afterthought(kind, name) else Role.STATE
 
 
 def is_written(kind: type, name: str) -> bool:
@@ -98,7 +98,7 @@ def names_in_library(kind: type) -> frozenset[str]:
 
     An attribute with any other name was set by the application.
     """
-    bases = [base for base in kind.__mro__ if not is_users(base)]
+    bases = [base for base in kind.__mro__ if not is_user_code(base)]
     found = {name for base in bases for name in vars(base)}
     for base in bases:
         for code in _methods_of(base):
@@ -135,7 +135,7 @@ def _is_scratch(kind: type, name: str) -> bool:
         return not any(name in analyze(code).mentioned for code in _own_methods(kind))
     if _is_assigned_in(kind, "__hash__", name):  # it differs among processes
         return True
-    if is_users(kind) or not _is_assigned_in(kind, "__enter__", name):
+    if is_user_code(kind) or not _is_assigned_in(kind, "__enter__", name):
         return False
     in_constructor = [code for code in _mentioning(kind, name) if code.co_name == "__init__"]
     return all(_is_reset(code, name) for code in in_constructor)
@@ -168,7 +168,9 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
     loaders = [code for code in users if writes[code] & _LOADS]
     if not loaders or _writes(kind, name) - _LOADS - {_Write.RESET}:
         return False
-    checkers = [code for code in methods for loader in loaders if looks_first(code, loader)]
+    checkers = [
+        code for code in methods for loader in loaders if checks_before_writing(code, loader)
+    ]
     readers = _with_callers([code for code in users if not writes[code]], methods)
     unprepared = readers - _with_callers(checkers, methods)
     return bool(checkers) and all(re.match("_[^_]", code.co_name) for code in unprepared)
@@ -194,7 +196,7 @@ def _methods_of(kind: type) -> Sequence[CodeType]:
 
 
 def _own_methods(kind: type) -> list[CodeType]:
-    return [code for base in filter(is_users, kind.__mro__) for code in _methods_of(base)]
+    return [code for base in filter(is_user_code, kind.__mro__) for code in _methods_of(base)]
 
 
 def _codes(member: Any, levels: int) -> Iterator[CodeType]:
@@ -227,14 +229,14 @@ def _writes(kind: type, name: str) -> frozenset[_Write]:
     found = set[_Write]()
     for code in _mentioning(kind, name):
         if code.co_name not in _CONSTRUCTORS and _Write.CHANGE not in found:
-            found.update(_writes_in(code, name, is_users(kind)))
+            found.update(_writes_in(code, name, is_user_code(kind)))
     return frozenset(found)
 
 
 def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
     course = [
         (step._replace(path=(*step.path, step.target)) if step.target else step, is_certain)
-        for step, is_certain in analyze(code).course
+        for step, is_certain in analyze(code).events
         if isinstance(step, Use)
     ]
     uses = [use for use, _ in course]
@@ -242,7 +244,7 @@ def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
         if use.name != code.co_varnames[0] or use.path[:1] != (name,):
             continue
         if use.access is Access.WRITE and use.path[1:2] in ((), (ITEM,)):
-            is_guarded = not is_certain and looks_first(code, code)
+            is_guarded = not is_certain and checks_before_writing(code, code)
             yield _write_at(code, uses, at, is_guarded, is_own)
         elif use.access is Access.WRITE:  # such as ``self._model.limit = limit``
             if is_own and _is_fed(code, use.path[-1] if use.path[-1] != ITEM else name):
@@ -295,7 +297,7 @@ def _sources(code: CodeType, name: str) -> list[str]:
 
     A name is empty if the instruction is unknown, or loads a truthy constant.
     """
-    steps = list(steps_of(code))
+    steps = list(instructions_of(code))
     stores = (
         steps[at - 2 : at] for at, step in enumerate(steps) if step[:2] == ("STORE_ATTR", name)
     )

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import digest_of
 
-from .bookkeeping import lineage
+from .bookkeeping import class_and_base_names
 from .cache_attributes import Role
 
 MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in keys again
@@ -78,7 +78,7 @@ class Fingerprint(NamedTuple):
     """
 
     digest: bytes
-    settled: bytes
+    core_digest: bytes
     entries: Mapping[bytes, Entry] = MappingProxyType({})
     positions: Sequence[Position] = ()
     refusal: str = ""
@@ -89,7 +89,7 @@ class Fingerprint(NamedTuple):
 
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
     """Return what to do about an object that changes with use, and must stay part of the key."""
-    classes = {name for kind in before.kinds for name in lineage(kind)}
+    classes = {name for kind in before.kinds for name in class_and_base_names(kind)}
     if classes & _GENERATORS:  # as a constant, it would repeat its draws
         return _PASS_SEED
     if 0 < len(counters := _changed_counters(before, after)) <= MAX_COUNTERS:
@@ -124,7 +124,7 @@ def fill_of(place: bytes, entry: Entry) -> Fill | None:
     return fill if fill and fill.digest == entry.digest else None
 
 
-def loads_in(found: Fingerprint) -> list[Fill]:
+def lazy_loads_in(found: Fingerprint) -> list[Fill]:
     """Return the attributes in a value that cached functions have loaded on first use."""
     return [
         fill
@@ -133,7 +133,7 @@ def loads_in(found: Fingerprint) -> list[Fill]:
     ]
 
 
-def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
+def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
     """Return whether a run has changed a value, apart from filling the value's caches.
 
     Reading a stream to its end is no change, since nothing is left for the program to read.
@@ -143,7 +143,7 @@ def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str
         after: Its fingerprint after the run.
         assigned: The names of the attributes that the function's own code assigns.
     """
-    if before.settled != after.settled:
+    if before.core_digest != after.core_digest:
         return True
     moves = zip(before.positions, after.positions, strict=False)
     if any(old != new and not new.is_at_end for old, new in moves):
@@ -156,7 +156,7 @@ def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     return False
 
 
-def note_fills(before: Fingerprint, after: Fingerprint) -> None:
+def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
     """Remember the cache entries that a run has added to a value, so that keys leave them out.
 
     Call this only for a value that is otherwise unchanged. If an equal object was filled with a
@@ -168,11 +168,11 @@ def note_fills(before: Fingerprint, after: Fingerprint) -> None:
             _fills.put(place, Fill(entry.name, entry.digest, replaced.digest if replaced else b""))
 
 
-def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:
+def accept_if_only_fills(before: Fingerprint, after: Fingerprint) -> bool:
     """Remember new cache entries, and return whether they are the value's only difference."""
-    if is_changed(before, after, ()) or not (filled := _differing(before, after)):
+    if is_mutated(before, after, ()) or not (filled := _differing(before, after)):
         return False
-    note_fills(before, after)
+    remember_fills(before, after)
     return all(fill_of(place, entry) for place, entry in filled.items())
 
 

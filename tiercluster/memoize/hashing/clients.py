@@ -28,7 +28,7 @@ from weakref import WeakKeyDictionary
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
@@ -41,7 +41,7 @@ from tiercluster.values.classes import (
 
 from . import secrets
 from .cache_attributes import Role, names_in_library, roles
-from .columns import LEAVES
+from .columns import PRIMITIVES
 from .states import has_base, is_compared_by_identity, is_standard
 
 MAX_DEPTH: Final = 4  # of the searches for headers and for native objects
@@ -78,10 +78,10 @@ _jars_in_use: list[_JarInUse] = []  # the oldest first
 @lru_cache(MAX_CLASSES)
 def may_be_client(kind: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    names = [base.__name__ for base in kind.__mro__ if not is_users(base)]
+    names = [base.__name__ for base in kind.__mro__ if not is_user_code(base)]
     if not any(name.endswith(("Client", "Session", "PoolManager")) for name in names):
         return False
-    bases = [base for base in kind.__mro__ if not (_is_of_http(base) or is_users(base))]
+    bases = [base for base in kind.__mro__ if not (_is_of_http(base) or is_user_code(base))]
     is_database = any(name in vars(base) for base in bases for name in _DATABASE_METHODS)
     return native_base(kind) is object and not is_database
 
@@ -89,7 +89,7 @@ def may_be_client(kind: type) -> bool:
 @lru_cache(MAX_CLASSES)
 def reads_store(kind: type) -> bool:
     """Return whether a client class has methods that fetch stored data, as that of S3 does."""
-    names = (name for base in kind.__mro__ if not is_users(base) for name in vars(base))
+    names = (name for base in kind.__mro__ if not is_user_code(base) for name in vars(base))
     return any(map(_READS_STORE().fullmatch, names))
 
 
@@ -200,11 +200,11 @@ class Settings:
         and ``role`` says whether the attribute looks like ordinary state or like a cache.
         """
         kind: type = type(value)
-        if role is Role.STATE and (kind in LEAVES or name[0] != "_"):
+        if role is Role.STATE and (kind in PRIMITIVES or name[0] != "_"):
             return True
-        if role is Role.MEMO and kind in LEAVES and name[0] != "_":  # such as ``use_cache``
+        if role is Role.MEMO and kind in PRIMITIVES and name[0] != "_":  # such as ``use_cache``
             return True
-        is_plain = kind in LEAVES or issubclass(kind, list | set | dict)
+        is_plain = kind in PRIMITIVES or issubclass(kind, list | set | dict)
         if not (is_plain or _is_part(value, self._kind)):
             return not (issubclass(kind, Enum) and _is_of_http(kind))  # whether a pool is open
         if role is not Role.STATE:
@@ -212,7 +212,7 @@ class Settings:
         if may_be_client(owner) or _is_of_http(owner) or not is_compared_by_identity(owner):
             return True
         if kind is dict:
-            return len(value) <= MAX_OPTIONS and LEAVES.issuperset(map(type, value.values()))
+            return len(value) <= MAX_OPTIONS and PRIMITIVES.issuperset(map(type, value.values()))
         is_setting = may_be_client(kind) or secrets.may_hold_secret(name)
         return is_setting or (_is_part(value, self._kind) and not is_compared_by_identity(kind))
 
@@ -227,7 +227,7 @@ class Settings:
     def _value(self, value: Any) -> Any:
         """Convert a value in an API client to nested lists to hash; None for a pool, lock, etc."""
         kind: type = type(value)
-        if kind in LEAVES:
+        if kind in PRIMITIVES:
             return secrets.masked(value, self._variables, self.secrets) if kind is str else value
         if has_base(kind, _MACHINERY):
             return None
@@ -241,7 +241,7 @@ class Settings:
             return self._part(value)
         if kind is MethodType and _is_part(value.__self__, self._kind):
             return self._value((value.__func__, value.__self__))
-        if kind is FunctionType and not (value.__closure__ or is_users(value)):
+        if kind is FunctionType and not (value.__closure__ or is_user_code(value)):
             return ["function", value.__module__, value.__qualname__]
         self.others.append(value)
         return ["other"]
@@ -286,11 +286,11 @@ def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
         inner = list(islice(members, MAX_OPTIONS))
     elif _is_part(value, client):
         inner = [] if may_be_client(kind) else list(attributes(value).values())
-    elif is_users(value if kind is FunctionType else kind) or package_of(kind) == "unittest":
+    elif is_user_code(value if kind is FunctionType else kind) or package_of(kind) == "unittest":
         return [value]
     else:
         return [] if module_of(native_base(kind)) in _PLAIN_MODULES else [value]
-    objects = [item for item in inner if levels and type(item) not in LEAVES]
+    objects = [item for item in inner if levels and type(item) not in PRIMITIVES]
     return [found for item in objects for found in _foreign_in(item, client, levels - 1)]
 
 
@@ -318,7 +318,7 @@ def _is_part(value: Any, client: type) -> bool:
 @lru_cache(MAX_CLASSES)
 def _is_class_of_part(kind: type, client: type) -> bool:
     is_of_http = _is_of_http(kind)
-    if native_base(kind) is not object or is_users(kind) or issubclass(kind, Enum):
+    if native_base(kind) is not object or is_user_code(kind) or issubclass(kind, Enum):
         return False
     packages = {package_of(base) for base in client.__mro__ if not is_standard(base)}
     return is_of_http or package_of(kind) in packages
@@ -326,7 +326,7 @@ def _is_class_of_part(kind: type, client: type) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _is_of_http(kind: type) -> bool:
-    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_users(kind)
+    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_user_code(kind)
 
 
 @lru_cache(MAX_CLASSES)

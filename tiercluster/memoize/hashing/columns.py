@@ -22,7 +22,7 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.values.digests import checksum, digest, remembered
 from tiercluster.values.shapes import library_name
 
-LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+PRIMITIVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
 # These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
 SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
 
@@ -115,7 +115,7 @@ def plain_containers(rows: Column) -> Column | None:
     level = rows
     for _ in range(MAX_PLAIN_DEPTH):
         kinds = list(map(type, level))
-        inner = set(kinds) - LEAVES
+        inner = set(kinds) - PRIMITIVES
         if not inner:
             return found
         if not inner <= {dict, list, tuple}:
@@ -221,7 +221,7 @@ def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
     copy = array.flatten()
     cells = copy.tolist()
     kinds = set(map(type, cells))
-    if kinds <= LEAVES:
+    if kinds <= PRIMITIVES:
         found = digest(digest_of_leaves(batch, kinds) for batch in batches(cells))
     else:
         found = describe(cells)
@@ -249,4 +249,6 @@ def _are_immutable(cells: Column, kinds: set[type]) -> bool:
         zones = map(getattr, cells, repeat("tzinfo"), repeat(None))
         if not {NoneType, timezone}.issuperset(map(type, zones)):
             return False
-    return all(_IMMUTABLE.fullmatch(library_name(kind) or "") for kind in kinds - LEAVES - SCALARS)
+    return all(
+        _IMMUTABLE.fullmatch(library_name(kind) or "") for kind in kinds - PRIMITIVES - SCALARS
+    )

@@ -43,7 +43,7 @@ from types import (
     ModuleType,
     WrapperDescriptorType,
 )
-from typing import Any, Final, NamedTuple, get_args, get_origin
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
@@ -52,9 +52,9 @@ from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     class_identity,
     globals_in,
-    is_users,
+    is_user_code,
     module_name,
-    portable,
+    portable_path,
 )
 from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES, slashed
 from tiercluster.values.classes import (
@@ -74,8 +74,9 @@ from . import columns
 from .cache_attributes import Role, is_written, roles
 from .changes import Entry, Fingerprint, Position, fill_of
 from .clients import Settings, holds_headers, may_be_client, reads_store
-from .columns import LEAVES, MIN_ROWS, SCALARS, Column
+from .columns import MIN_ROWS, PRIMITIVES, SCALARS, Column
 from .constants import CONSTANTS, Constant, has_constant
+from .labels import Labels
 from .models import is_model, is_module, model_state, with_sorted_indices
 from .references import DataPath, path_in, texts_in, variables_in
 from .secrets import masked_attributes, may_hold_secret
@@ -86,10 +87,12 @@ from .states import (
     is_proxy,
     is_record,
     is_standard,
+    peek_attribute,
     state_of,
     states_of,
     without_notes,
 )
+from .type_hints import TYPING_MODULES, type_structure
 
 HashBy = Mapping[type[Any], Callable[[Any], Any]]
 
@@ -99,14 +102,12 @@ MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
 MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
 OUTLINE_DEPTHS: Final = (1, 4, 16)  # to which a set's members are compared, until all differ
 MAX_OUTLINED: Final = 256  # parts of one object in that comparison
-MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
-_BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
+LRU_CACHE_WRAPPER: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
+_BUILT_IN = PRIMITIVES | {tuple, list, dict, set, frozenset}
 _INLINE = frozenset((tuple, list, dict, set))
 _MEMOS = (dict, OrderedDict, defaultdict)
 _DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
-# Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
-_PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # Classes whose objects report on a computation or schedule it, and do not change its result.
 _INERT = (
@@ -116,16 +117,6 @@ _INERT = (
     r"|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
 )
 _OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
-_TYPING = ("typing", "typing_extensions")
-# What defines each form of typing apart from its name, which many in one module may share.
-_DEFINITIONS = {
-    "TypeVar": ("__bound__", "__constraints__", "__default__"),
-    "ParamSpec": ("__bound__", "__default__"),
-    "TypeVarTuple": ("__default__",),
-    "NewType": ("__supertype__",),
-    "TypeAliasType": ("__value__", "__type_params__"),
-    "ForwardRef": ("__forward_arg__", "__forward_module__"),
-}
 
 
 class StandsFor:
@@ -138,61 +129,6 @@ class StandsFor:
 
     def _stands_for(self) -> object:
         raise NotImplementedError
-
-
-class Labels:
-    """Gives each object a unique label: its name, numbered if another object has that name.
-
-    Attributes:
-        modules: The modules of the objects that are hashed by name alone, such as library
-            functions.
-    """
-
-    def __init__(self) -> None:
-        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # the reference pins the id
-        self._counts: dict[str, int] = {}
-        self.modules: set[str] = set()
-
-    def of(self, thing: object, name: str) -> str:
-        if (id(thing), name) not in self._labels:
-            count = self._counts[name] = self._counts.get(name, 0) + 1
-            self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
-        return self._labels[id(thing), name][0]
-
-    @staticmethod
-    def name_in(label: str) -> str:
-        return label.partition(" #")[0]
-
-    def copy(self) -> Labels:
-        other = Labels()
-        other._labels = self._labels.copy()
-        other._counts = self._counts.copy()
-        return other
-
-    def hashed(self, label: str) -> str:
-        """Return the text that represents a label in a fingerprint."""
-        return label
-
-
-class MergingLabels(Labels):
-    """Labels that hash all functions or variables of one name alike, except ``distinct`` names.
-
-    Classes and sentinels keep their numbers, since code tells them apart by identity.
-    """
-
-    def __init__(self, distinct: Collection[str]) -> None:
-        super().__init__()
-        self._distinct = distinct
-        self._names = dict[str, str]()
-
-    def of(self, thing: object, name: str) -> str:
-        label = super().of(thing, name)
-        if name not in self._distinct and not issubclass(type(thing), type):
-            self._names[label] = name
-        return label
-
-    def hashed(self, label: str) -> str:
-        return self._names.get(label, label)
 
 
 class Scope(NamedTuple):
@@ -225,7 +161,7 @@ class _Context(NamedTuple):
     """
 
     holder: Holder = Holder.USER
-    owner: Any = None
+    possible_handle: Any = None
 
 
 class _Cached(NamedTuple):
@@ -327,18 +263,18 @@ class Description:
         paths: The file paths in the values.
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
-        classes_count: The code of the classes will be added, so their names need not be unique.
+        includes_class_code: The code of the classes will be added, so their names need not be unique.  # noqa: E501
         trusts_constants: A value in `constants` is described as it was when it was declared.
         has_store: The values hold a client of a data store, whose data is in no fingerprint.
         scope: The cached function that the fingerprints are for.
     """
 
-    classes_count = True
+    includes_class_code = True
     trusts_constants = True
     has_tensors = False
     has_store = False
     scope = Scope()
-    _leaves = LEAVES
+    _primitive_types = PRIMITIVES
     _context = _OUTSIDE
     _graph: _Graph
     _mutables: list[Any] | None = None  # the mutable objects in all arguments so far
@@ -374,7 +310,7 @@ class Description:
             raise TypeError(found.refusal)
         return found.digest
 
-    def argument(self, value: Any) -> Fingerprint:
+    def fingerprint_argument(self, value: Any) -> Fingerprint:
         """Return the fingerprint of a call's argument, applying ``hash_by`` to built-in types too.
 
         That must not happen in nested values, where built-in types make up the state of all
@@ -395,7 +331,7 @@ class Description:
         Raises:
             TypeError: A part other than a cache cannot be hashed.
         """
-        if type(value) in self._leaves and not (CONSTANTS and self.constant_for(value)):
+        if type(value) in self._primitive_types and not (CONSTANTS and self.constant_for(value)):
             is_long = length_hint(value) > columns.SLICE_CHARS
             digest = columns.digest_of_text(value) if is_long else digest_of(value)
             return Fingerprint(digest, digest)
@@ -432,22 +368,22 @@ class Description:
     def _walk(self, value: Any) -> bytes:
         self._graph = graph = _Graph()
         outer = self._context
-        described = [self.of(value, MAX_DEPTH)]
+        described = [self.describe(value, MAX_DEPTH)]
         try:
             while graph.waiting:
                 graph.current, self._context = graph.waiting.popleft()
-                if id(self._context.owner) not in self._handles:
+                if id(self._context.possible_handle) not in self._handles:
                     described.append(digest_of(self._tolerantly(graph.current, MAX_DEPTH)))
         finally:
             self._context = outer
         return digest_of(described)
 
-    def of(self, value: Any, levels: int) -> Any:
+    def describe(self, value: Any, levels: int) -> Any:
         """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
         if CONSTANTS and id(value) in CONSTANTS and (constant := self.constant_for(value)):
-            return self._constant(value, constant)
+            return self._describe_constant(value, constant)
         kind: Any = type(value)
-        if kind in LEAVES:
+        if kind in PRIMITIVES:
             return value
         if kind.__hash__ is None and self._context is _OUTSIDE:
             self._graph.mutables.append(value)
@@ -503,49 +439,57 @@ class Description:
     def _tolerantly(self, value: Any, levels: int) -> Any:
         """Describe a value, or only its class if that fails and `_leaves_out` permits it."""
         try:
-            return self._described(value, levels - 1)
+            return self._describe_by_type(value, levels - 1)
         except Exception as error:  # also from the value's own methods
             raise_wrapped_interrupt(error)
-            if type(error) is TooLarge or not self._leaves_out(error):
+            if type(error) is TooLarge or not self._tolerate_error(error):
                 raise
-            if (owner := self._context.owner) is not None:
+            if (owner := self._context.possible_handle) is not None:
                 self._handles.setdefault(id(owner), (error, owner))
-            return ["unseen", self.any_class(type(value))]
+            return ["unseen", self.describe_any_class(type(value))]
 
-    def _leaves_out(self, error: Exception) -> bool:
+    def _tolerate_error(self, error: Exception) -> bool:
         """Return whether to skip a part that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
     def _note_volatile(self) -> None:
         """Tell a subclass that the value can change while it holds the same objects."""
 
-    def _described(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, levels: int) -> Any:
         kind: type = type(value)
         if kind is tuple or kind is list:
-            return [kind.__name__, *self._each(value, levels)]
+            return [kind.__name__, *self._describe_items(value, levels)]
         if kind is dict:
             if self._context.holder is not Holder.USER and "__builtins__" in value:
                 raise TypeError("it holds all globals of a module")
-            return ["dict", self._each(value, levels), self._each(value.values(), levels)]
+            return [
+                "dict",
+                self._describe_items(value, levels),
+                self._describe_items(value.values(), levels),
+            ]
         if kind is set or kind is frozenset:
             if len(value) >= MIN_ROWS and columns.are_sortable(value):
-                return [kind.__name__, self._each(sorted(value), levels)]
-            members = (self._each([member], levels) for member in self._in_order(value))
+                return [kind.__name__, self._describe_items(sorted(value), levels)]
+            members = (self._describe_items([member], levels) for member in self._in_order(value))
             return [kind.__name__, *sorted(map(digest_of, members))]
-        if self._hash_by and (listed := self._listed_class(value)):
+        if self._hash_by and (listed := self._find_hash_by_class(value)):
             others = {other: how for other, how in self._hash_by.items() if other is not listed}
             return self._identified(value, self._hash_by[listed](value), others)
         if kind is OrderedDict and not vars(value):
-            return ["OrderedDict", self._each(value, levels), self._each(value.values(), levels)]
+            return [
+                "OrderedDict",
+                self._describe_items(value, levels),
+                self._describe_items(value.values(), levels),
+            ]
         if kind in SCALARS:
-            return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
+            return [kind.__name__, *self._describe_items(value.__reduce_ex__(4)[1], levels)]
         if name := library_name(kind):
-            return self._table(name, value, levels)
+            return self._describe_table(name, value, levels)
         if hasattr(kind, "__cache_key__"):
             return self._identified(value, value.__cache_key__(), self._hash_by)
         if shape := registered_shape(kind):
             return self._identified(value, shape.components(value), {})
-        return self._code(value, levels) or self._object(value, levels)
+        return self._describe_code(value, levels) or self._describe_object(value, levels)
 
     def _in_order(self, members: Collection[Any]) -> Collection[Any]:
         """Sort the members of a set, so that they are numbered alike in every process.
@@ -553,7 +497,7 @@ class Description:
         A set's own order follows addresses and the hash seed. Members are compared ever deeper, as
         in the Weisfeiler-Leman test. A tie that remains can only cause a miss.
         """
-        if LEAVES.issuperset(map(type, members)):
+        if PRIMITIVES.issuperset(map(type, members)):
             return members
         for levels in OUTLINE_DEPTHS:
             outline = partial(self._outline, levels=levels)
@@ -563,8 +507,8 @@ class Description:
 
     def _outline(self, value: Any, levels: int) -> bytes:
         kind: type = type(value)
-        if kind in LEAVES or not levels:
-            return digest_of(value if kind in LEAVES else [kind.__name__])
+        if kind in PRIMITIVES or not levels:
+            return digest_of(value if kind in PRIMITIVES else [kind.__name__])
         outlines = self._graph.outlines
         if (id(value), levels) not in outlines:
             parts = (self._outline(part, levels - 1) for part in _parts_of(value))
@@ -572,7 +516,7 @@ class Description:
             outlines[id(value), levels] = digest_of([kind.__name__, found]), value
         return outlines[id(value), levels][0]
 
-    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+    def _describe_items(self, items: Collection[Any], levels: int) -> list[Any]:
         """Describe the items of a collection."""
         if not items:
             return []
@@ -580,8 +524,8 @@ class Description:
             return [["rows", *(self._batch(rows, levels) for rows in columns.batches(items))]]
         if self._context is not _OUTSIDE:
             items = self._with_texts_read(items)
-        leaves = () if CONSTANTS and has_constant(items) else self._leaves
-        return [item if type(item) in leaves else self.of(item, levels) for item in items]
+        leaves = () if CONSTANTS and has_constant(items) else self._primitive_types
+        return [item if type(item) in leaves else self.describe(item, levels) for item in items]
 
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
         if self._context.holder is Holder.LIBRARY:
@@ -605,7 +549,7 @@ class Description:
     def _inner(self, hash_by: HashBy) -> Description:
         """Return a new `Description` for a nested value, which numbers its objects separately."""
         inner = Description(self._labels, hash_by, self._checkout)
-        inner.classes_count = self.classes_count
+        inner.includes_class_code = self.includes_class_code
         inner.trusts_constants = self.trusts_constants
         inner.scope = self.scope
         return inner
@@ -621,7 +565,11 @@ class Description:
         self.has_store |= inner.has_store
 
     def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
-        if type(value) is list and len(value) < MIN_ROWS and LEAVES.issuperset(map(type, value)):
+        if (
+            type(value) is list
+            and len(value) < MIN_ROWS
+            and PRIMITIVES.issuperset(map(type, value))
+        ):
             return digest_of(value)
         inner = self._inner(hash_by)
         digest = inner.digest(value)
@@ -641,7 +589,7 @@ class Description:
             return None
         return constant
 
-    def _constant(self, value: Any, constant: Constant) -> list[Any]:
+    def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self._graph.mutables.append(value)
         self._graph.variables += [(name, os.environ.get(name)) for name in constant.variables]
         self.modules.update(constant.modules)
@@ -650,7 +598,7 @@ class Description:
         for name, reference in constant.definitions:
             if isinstance(definition := reference(), type):
                 note_copy(definition)
-            labels.append(self._defined(definition, name))
+            labels.append(self._add_definition(definition, name))
         return ["declared", constant.digest, labels]
 
     # --- many values at once --------------------------------------------------------------------
@@ -662,17 +610,17 @@ class Description:
             nesting = _Nesting(columns.MAX_CELLS * len(rows))
             return digest_of(description._column(rows, levels, nesting))
 
-        is_large = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in LEAVES
+        is_large = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
         if not is_large or self._context is not _OUTSIDE or levels <= columns.MAX_PLAIN_DEPTH:
             return compute(self)
         containers = columns.plain_containers(rows)
-        if containers is None or not self._takes_as_plain(rows, containers):
+        if containers is None or not self._accept_plain_rows(rows, containers):
             return compute(self)
         inner = self._inner({})
         inner._graph = _Graph()
         return remembered(lambda: [b"rows", columns.plain_memory(rows)], partial(compute, inner))
 
-    def _takes_as_plain(self, rows: Column, containers: Column) -> bool:
+    def _accept_plain_rows(self, rows: Column, containers: Column) -> bool:
         """Return whether rows of built-in containers and primitives may be hashed in bulk.
 
         Always True here, but a subclass may refuse. The lists and dicts in the rows
@@ -683,9 +631,9 @@ class Description:
 
     def _column(self, items: Column, levels: int, nesting: _Nesting) -> list[Any]:
         if len(items) < MIN_ROWS:
-            return ["few", *self._each(items, levels)]
+            return ["few", *self._describe_items(items, levels)]
         kinds = set(map(type, items))
-        if kinds <= LEAVES:
+        if kinds <= PRIMITIVES:
             leaves = list(self._with_texts_read(items)) if str in kinds else items
             return ["leaves", self._digest_of_leaves(leaves, kinds)]
         if len(kinds) == 1:
@@ -694,7 +642,7 @@ class Description:
         elif len(kinds) <= columns.MAX_KINDS:
             codes, groups = columns.by_kind(items)
             return ["kinds", codes, *(self._column(group, levels, nesting) for group in groups)]
-        return ["each", *(self.of(item, levels) for item in self._with_texts_read(items))]
+        return ["each", *(self.describe(item, levels) for item in self._with_texts_read(items))]
 
     def _digest_of_leaves(self, leaves: Column, kinds: set[type]) -> bytes:
         return columns.digest_of_leaves(leaves, kinds)
@@ -710,7 +658,7 @@ class Description:
             return None
         if CONSTANTS and self.trusts_constants and has_constant(group):
             return None
-        if kind not in _BUILT_IN and self._listed_class(group[0]):
+        if kind not in _BUILT_IN and self._find_hash_by_class(group[0]):
             return None
         if kind is dict and outer is not _OUTSIDE and _has_any(group, "__builtins__"):
             return None
@@ -779,13 +727,13 @@ class Description:
             if role is Role.SCRATCH:
                 del state[name]
             elif role is not Role.STATE and not self._keeps_caches_inline():
-                self._put_aside(name, role, state.pop(name))
+                self._defer_cache(name, role, state.pop(name))
         return state
 
     def _keeps_caches_inline(self) -> bool:
         return self._context.holder is Holder.WRAPPER
 
-    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+    def _defer_cache(self, name: str, role: Role, value: Any) -> None:
         graph = self._graph
         if role is Role.MEMO and type(value) in _MEMOS:
             items = [((key,), item) for key, item in list(value.items())]
@@ -804,7 +752,7 @@ class Description:
             inner = self._inner(self._hash_by)
             key, found = inner._in_cache(cached, [graph, *self._enclosing])
             place = digest_of([settled, *cached.place[:2], key])
-            entries[place] = Entry(cached.place[1], cached.role, found.settled)
+            entries[place] = Entry(cached.place[1], cached.role, found.core_digest)
             entries.update(found.entries)
             if not (fill := fill_of(place, entries[place])):
                 counted.append([place, found.digest])
@@ -844,7 +792,7 @@ class Description:
 
     # --- the exact rules ------------------------------------------------------------------------
 
-    def _listed_class(self, value: Any) -> type | None:
+    def _find_hash_by_class(self, value: Any) -> type | None:
         """Return the most specific class in ``hash_by`` that the value is an instance of."""
         listed = [kind for kind in self._hash_by if isinstance(value, kind)]
         return max(listed, key=lambda kind: len(kind.__mro__), default=None)
@@ -852,9 +800,13 @@ class Description:
     def _identified(self, value: Any, identity: Any, hash_by: HashBy) -> list[Any]:
         """Describe an object by the substitute value that its class or ``hash_by`` supplies."""
         self._note_volatile()
-        return ["identified", self.any_class(value.__class__), self._exactly(identity, hash_by)]
+        return [
+            "identified",
+            self.describe_any_class(value.__class__),
+            self._exactly(identity, hash_by),
+        ]
 
-    def _table(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_table(self, name: str, value: Any, levels: int) -> Any:
         """Describe an array or table by its serialized components, or else as a general object."""
         self._note_module(name)
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
@@ -870,7 +822,7 @@ class Description:
         except TypeError:  # such as a frame with an attribute
             if name.startswith("torch."):  # its pickle lacks the same, such as the graph
                 raise
-            return self._object(value, levels)
+            return self._describe_object(value, levels)
         digest = self._exactly(components, {})
         if not name.startswith("scipy."):
             return [name, digest]
@@ -881,7 +833,7 @@ class Description:
         )
         return [name, ordered]
 
-    def _code(self, value: Any, levels: int) -> list[Any] | None:
+    def _describe_code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
         kind: Any = type(value)  # `isinstance` would ask a proxy
         if issubclass(kind, type):
@@ -889,23 +841,23 @@ class Description:
         if issubclass(kind, ModuleType):
             self._note_module(module := module_name(globals_in(value)))
             name = f"module {module}"
-            return ["module", self._defined(value, name) if is_users(value) else name]
+            return ["module", self._add_definition(value, name) if is_user_code(value) else name]
         if kind is CodeType:
             return ["code", analyze(value).digest]
         if not callable(value) or _is_disguised(kind):
             return None
         if issubclass(kind, StandsFor):
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
-            return ["cached", self._defined(value, f"the options of {name}")]
+            return ["cached", self._add_definition(value, f"the options of {name}")]
         if kind in _DESCRIPTORS:
             return ["method", self._class(value.__objclass__), value.__name__]
         if imported := _imported_name(unpatched(value)):
             self._note_module(imported)
             return ["imported", imported]
         if kind is FunctionType:
-            if self._context.owner is not None and _is_callback(value):
+            if self._context.possible_handle is not None and _is_callback(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
-            return ["function", self._defined(value, _function_name(value))]
+            return ["function", self._add_definition(value, _function_name(value))]
         if kind not in (MethodType, partial) and (wrapped := _wrapped_by_library(value)):
             return self._wrapper(value, wrapped, levels)
         return None
@@ -917,9 +869,11 @@ class Description:
         """
         kind: type = type(value)
         self._note_module(package_of(kind))
-        if kind is MEMO:
-            self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
-        inside = self._each((wrapped, own_attribute(value, "_self_wrapper")), levels)  # of wrapt
+        if kind is LRU_CACHE_WRAPPER:
+            self._add_definition(value, f"the memo of {getattr(value, '__name__', 'a function')}")
+        inside = self._describe_items(
+            (wrapped, peek_attribute(value, "_self_wrapper")), levels
+        )  # of wrapt
         state = _wrapper_state(value)
         held = {
             name: option
@@ -929,59 +883,61 @@ class Description:
         options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
         return ["wrapper", kind.__name__, inside, options]
 
-    def _defined(self, definition: Any, name: str) -> str:
-        label = self._labels.of(definition, name)
+    def _add_definition(self, definition: Any, name: str) -> str:
+        label = self._labels.label_for(definition, name)
         self.definitions[label] = definition
-        return self._labels.hashed(label)
+        return self._labels.text_to_hash(label)
 
     def _class(self, kind: type) -> list[Any]:
         classes = self._graph.classes
         if id(kind) not in classes:
-            classes[id(kind)] = [*self._identity(kind), *self.any_class(kind)], kind
+            classes[id(kind)] = [*self._class_identity(kind), *self.describe_any_class(kind)], kind
         return classes[id(kind)][0]
 
-    def _identity(self, kind: type) -> Sequence[str | None]:
+    def _class_identity(self, kind: type) -> Sequence[str | None]:
         try:
-            return class_identity(kind, self.classes_count)
+            return class_identity(kind, self.includes_class_code)
         except TypeError:  # it has no name to be found by, so only its code can tell it from others
-            if self.classes_count and is_users(kind):
+            if self.includes_class_code and is_user_code(kind):
                 return []
             raise
 
-    def any_class(self, kind: type) -> list[Any]:
+    def describe_any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
         if is_module(kind):
             self.has_tensors = True
         # Not ``__qualname__``, which the copy in a worker has lost.
         name = f"class {module_of(kind)}.{kind.__name__}"
-        if is_users(kind):
+        if is_user_code(kind):
             note_copy(kind)  # the result may contain any class that the call reaches
-            return [self._defined(kind, name)]
+            return [self._add_definition(kind, name)]
         may_be_made = is_dataclass(kind) or module_of(kind) in ("abc", "types")
         if may_be_made and class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind:
-            return [self._defined(kind, name)]  # the standard library has made it for the user
+            return [
+                self._add_definition(kind, name)
+            ]  # the standard library has made it for the user
         self._note_module(package_of(kind))
         return [name, kind.__qualname__]
 
-    def _object(self, value: Any, levels: int) -> Any:
+    def _describe_object(self, value: Any, levels: int) -> Any:
         kind: Any = type(value)
         if (
-            module_of(kind) in (*_TYPING, "types")
+            module_of(kind) in (*TYPING_MODULES, "types")
             and (structure := type_structure(value)) is not value
         ):
-            return ["hint", self.of(structure, levels)]
+            return ["hint", self.describe(structure, levels)]
         # Flask's ``current_user`` looks alike for all users.
         if _is_disguised(kind) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
             array = value.view(type(value).__base__)  # joblib passes arrays as such maps
-            return self._described(array, levels)
+            return self._describe_by_type(array, levels)
         if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
-            return ["row", kind.__name__, self.of(value._asdict(), levels)]
+            return ["row", kind.__name__, self.describe(value._asdict(), levels)]
         if isinstance(value, PurePath):
             return self._path(value, levels)
         if (parts := _known_parts(value)) is not None:
-            return ["object", self._class(kind), *self._each(parts, levels)]
+            return ["object", self._class(kind), *self._describe_items(parts, levels)]
         return self._any_object(value, levels)
 
     def _path(self, path: PurePath, levels: int) -> list[Any]:
@@ -989,7 +945,7 @@ class Description:
         if isinstance(path, Path):
             name = slashed(name)
             self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
-            name = portable(name, self._checkout)
+            name = portable_path(name, self._checkout)
         # pathlib's own slots are caches.
         added = {name: value for name, value in attributes(path).items() if not hasattr(Path, name)}
         parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
@@ -998,7 +954,7 @@ class Description:
         is_standard = package_of(type(path)) == "pathlib"  # its module differs among Pythons
         own_name = type(path).__name__
         kind = POSIX_NAMES.get(own_name, own_name) if is_standard else self._class(type(path))
-        return ["path", kind, name, self.of(added, levels)]
+        return ["path", kind, name, self.describe(added, levels)]
 
     # --- the general rule -----------------------------------------------------------------------
 
@@ -1006,7 +962,7 @@ class Description:
         kind: type = type(value)
         if id(value) in self._handles:
             raise self._handles[id(value)][0]
-        if self._context.owner is None and is_inert(kind) and not is_users(kind):
+        if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
             return ["inert"]
         if self._context.holder is not Holder.USER and (name := self._singleton_name(value)):
             return ["imported", name]
@@ -1014,13 +970,18 @@ class Description:
             return self._graph.number(value, self._context)
         if may_be_client(kind) and holds_headers(value):
             return self._client(value, levels)
-        state = self._state(value)
+        state = self._read_state(value)
         described = self._within(self._context_in(value), value, state, levels)
         alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
-        hint = alias and self.of(type_structure(alias), levels)
+        hint = alias and self.describe(type_structure(alias), levels)
         # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
-        is_named = state.is_direct or is_users(kind)
-        return ["object", self._class(kind) if is_named else self.any_class(kind), described, hint]
+        is_named = state.is_direct or is_user_code(kind)
+        return [
+            "object",
+            self._class(kind) if is_named else self.describe_any_class(kind),
+            described,
+            hint,
+        ]
 
     def _singleton_name(self, value: Any) -> str | None:
         """Return the name of a library's module-level object, such as ``polars.col``, or None."""
@@ -1032,30 +993,30 @@ class Description:
         return found[0] if found else None
 
     def _client(self, client: Any, levels: int) -> list[Any]:
-        settings = self._settings(client)
+        settings = self._read_client_settings(client)
         if settings.has_provider:
             error = TypeError("its credentials renew themselves, so its account is unknown")
-            if not self._leaves_out(error):
+            if not self._tolerate_error(error):
                 raise error
         kind: type = type(client)
         self.has_store |= reads_store(kind)
         self.secrets |= settings.secrets
         state = State({}, tuple(settings.others))
         others = self._within(self._context_in(client), client, state, levels)
-        return ["client", self.any_class(kind), settings.digest, others]
+        return ["client", self.describe_any_class(kind), settings.digest, others]
 
-    def _settings(self, client: Any) -> Settings:
+    def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
 
-    def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
+    def _mask_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
         return masked_attributes(held, self.secrets)
 
-    def _state(self, value: Any) -> State:
+    def _read_state(self, value: Any) -> State:
         if issubclass(type(value), io.BytesIO | io.StringIO):
             return self._stream(value)
         state = model_state(value) or state_of(value)
         if state.is_direct and not state.held and _is_sentinel(type(value)):
-            return self._sentinel(value)
+            return self._sentinel_state(value)
         return state
 
     def _stream(self, stream: Any) -> State:
@@ -1068,7 +1029,7 @@ class Description:
         self._graph.positions.append(Position(offset, offset >= len(content)))
         return State(attributes(stream), (content, newline))
 
-    def _sentinel(self, value: Any) -> State:
+    def _sentinel_state(self, value: Any) -> State:
         """Return an empty state to hash for a marker such as ``object()`` in a library's object.
 
         There, the place that holds the marker tells what it means.
@@ -1083,7 +1044,7 @@ class Description:
     def _context_in(self, value: Any) -> _Context:
         kind: type = type(value)
         holder, owner = self._context
-        if is_users(kind):
+        if is_user_code(kind):
             return _OUTSIDE
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
@@ -1106,13 +1067,13 @@ class Description:
                 held = {name: held[name] for name in held if f"{owner}.{name}" not in untracked}
             held = self._without_caches(value, held)
             if any(map(may_hold_secret, held)):
-                held = self._without_secrets(held)
+                held = self._mask_secrets(held)
             self.paths += state.paths
-            described = self._each(held.values(), levels)
-            names = list(held) if _are_few_words(held) else self._each(held, levels)
+            described = self._describe_items(held.values(), levels)
+            names = list(held) if _are_few_words(held) else self._describe_items(held, levels)
             if context is _OUTSIDE:
                 self._graph.users_objects.append((owner, names, described))
-            return [names, described, self._each(state.rest, levels)]
+            return [names, described, self._describe_items(state.rest, levels)]
         finally:
             self._context = outer
 
@@ -1136,9 +1097,9 @@ def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
 
 
 def _is_small(container: Any) -> bool:
-    if len(container) > MAX_INLINE or not LEAVES.issuperset(map(type, container)):
+    if len(container) > MAX_INLINE or not PRIMITIVES.issuperset(map(type, container)):
         return False
-    return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
+    return type(container) is not dict or PRIMITIVES.issuperset(map(type, container.values()))
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
@@ -1168,7 +1129,7 @@ def _role_with(kind: type, name: str, role: Role, value: Any) -> Role:
         return Role.STATE  # unlike a model, such data is often a result that the caller reads
     if role is Role.NOTE:
         return role if held in (bool, int, float) else Role.STATE
-    if role is Role.PROPERTY and not is_users(held) and _is_of_package(kind, package_of(held)):
+    if role is Role.PROPERTY and not is_user_code(held) and _is_of_package(kind, package_of(held)):
         return Role.SCRATCH  # a view or an accessor, which nobody assigns
     is_store = role is Role.MEMO and "Cache" in held.__name__  # it has bookkeeping of its own
     return Role.NOTE if is_store or (role is Role.LAZY and value is False) else role
@@ -1193,38 +1154,38 @@ def _is_callback(function: FunctionType) -> bool:
     Such a closure cannot be pickled, and may lead to the whole application behind a request.
     """
     is_wrapper = "__wrapped__" in vars(function)
-    return bool(function.__closure__) and not is_wrapper and not is_users(function)
+    return bool(function.__closure__) and not is_wrapper and not is_user_code(function)
 
 
 def _imported_name(value: Any) -> str | None:
     """Return the name under which an installed library exports a callable, or None."""
     kind = type(value)
-    if kind is MethodType or is_users(value if kind is FunctionType else kind):
+    if kind is MethodType or is_user_code(value if kind is FunctionType else kind):
         return None
     if kind is BuiltinFunctionType and value in NATIVE_TESTS:
         return f"genericpath.{NATIVE_TESTS[value]}"  # as on other systems
-    name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
+    name = peek_attribute(value, "__qualname__", peek_attribute(value, "__name__"))
     if not isinstance(name, str):
         return None
     homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     for home in homes:
         found: Any = (module := sys.modules.get(home))
         for attribute in str(name).split("."):
-            found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
+            found = (globals_in(found) or peek_attribute(found, "__dict__", {})).get(attribute)
         found = found.__func__ if type(found) in (classmethod, staticmethod) else found
-        if unpatched(found) is value and module is not None and not is_users(module):
+        if unpatched(found) is value and module is not None and not is_user_code(module):
             return f"{POSIX_NAMES.get(home, home)}.{name}"
     return None
 
 
 def _wrapped_by_library(value: Any) -> Any:
     """Return the function inside a wrapper such as `numpy.vectorize`, or None."""
-    if is_users(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
+    if is_user_code(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
         return None
     if module_of(type(value)) == "joblib.memory":
         return value.func
     # Not by `__getattr__`, with which the client of a remote service has any name.
-    held = own_attribute(value, "__dict__", ())
+    held = peek_attribute(value, "__dict__", ())
     names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
     found = next(filter(callable, (getattr(value, name) for name in names)), None)
     if found is None and type(value).__name__ == "ufunc":  # it shows its function to no one else
@@ -1242,25 +1203,16 @@ def _wrapper_state(wrapper: Any) -> State:
             return state_of(wrapper)
     members = vars(native_base(kind)).items()
     shown = [name for name, member in members if type(member) is GetSetDescriptorType]
-    held = {name: own_attribute(wrapper, name) for name in shown}
-    held |= own_attribute(wrapper, "__dict__", {})
+    held = {name: peek_attribute(wrapper, name) for name in shown}
+    held |= peek_attribute(wrapper, "__dict__", {})
     return State({name: member for name, member in held.items() if not name.startswith("_")})
 
 
 def _is_plain(value: Any) -> bool:
-    return type(value) in LEAVES or type(value) in (FunctionType, partial)
+    return type(value) in PRIMITIVES or type(value) in (FunctionType, partial)
 
 
 # --- objects ------------------------------------------------------------------------------------
-
-
-def own_attribute(value: Any, name: str, default: Any = None) -> Any:
-    """Get an attribute without ``__getattr__``, which may load the object or call a service."""
-    kind: Any = type(value)
-    try:
-        return kind.__getattribute__(value, name)
-    except AttributeError:
-        return default
 
 
 @lru_cache(MAX_CLASSES)
@@ -1280,7 +1232,7 @@ def _is_disguised(kind: type) -> bool:
 def is_inert(kind: type) -> bool:
     """Return whether a class only reports on or schedules work, as loggers and locks do."""
     is_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
-    return (is_limiter and not is_users(kind)) or has_base(kind, _INERT)
+    return (is_limiter and not is_user_code(kind)) or has_base(kind, _INERT)
 
 
 def _is_sentinel(kind: type) -> bool:
@@ -1296,7 +1248,7 @@ def _singletons(kind: type) -> dict[int, tuple[str, Any]]:
     An unhashable object is not among them: the program may fill it with its settings.
     """
     module = module_of(kind)
-    if kind.__hash__ is None or is_users(kind) or module == "builtins":
+    if kind.__hash__ is None or is_user_code(kind) or module == "builtins":
         return {}
     if is_proxy(kind):  # such as the flags of Abseil, which the user defines
         return {}
@@ -1324,42 +1276,3 @@ def _known_parts(value: Any) -> tuple[Any, ...] | None:
         case logging.Logger():
             return (value.name,)
     return None
-
-
-def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
-    """Decompose a type hint such as ``Box[int]`` into values that have fingerprints.
-
-    This gives instances of ``Box[int]`` and ``Box[str]`` different keys.
-
-    Args:
-        hint: The hint. An unknown form is returned whole, to be hashed or refused like any object.
-        within: The ids of the enclosing definitions, to which a recursive alias refers.
-    """
-    if id(hint) in within:
-        return ("again", within.index(id(hint)))
-    form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
-    if (origin := get_origin(hint)) is not None and origin is not hint:
-        kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
-        return (kind, form, type_structure([origin, *get_args(hint)], within))
-    if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return (form, *(type_structure(part, within) for part in hint))
-    if not isinstance(hint, type) and _is_typing_constant(hint):
-        return ("constant", repr(hint))
-    if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
-        held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
-        return (form, module_of(hint), repr(hint), type_structure(held, (*within, id(hint))))
-    if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
-        unset = sys.modules["pydantic_core"].PydanticUndefined
-        given = {name: part for name, part in attributes(hint).items() if part is not unset}
-        return ("field", given | {"metadata": type_structure(given.get("metadata"))})
-    if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
-        return ("constraints", attributes(hint))
-    return hint
-
-
-def _is_typing_constant(hint: object) -> bool:
-    """Return whether a hint is a singleton that its name identifies, such as `Union`."""
-    if module_of(type(hint)) not in _TYPING and type(hint).__name__ != "NoDefaultType":
-        return False
-    module, _, name = repr(hint).partition(".")
-    return module in _TYPING and getattr(sys.modules.get(module), name, None) is hint

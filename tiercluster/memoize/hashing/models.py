@@ -35,7 +35,7 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.digests import digest, remembered
 
-from .bookkeeping import COLLECTING_HOOKS, lineage
+from .bookkeeping import COLLECTING_HOOKS, class_and_base_names
 from .cache_attributes import names_in_library
 from .references import DataPath
 from .states import State
@@ -109,7 +109,7 @@ def model_state(value: Any) -> State | None:
 def _reader(kind: type) -> Callable[[Any], State] | None:
     if package_of(kind) == "streamlit" and derives_from(kind, "collections.abc:Mapping"):
         return _session
-    return next((_READERS[name] for name in lineage(kind) if name in _READERS), None)
+    return next((_READERS[name] for name in class_and_base_names(kind) if name in _READERS), None)
 
 
 def _without(held: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -142,7 +142,7 @@ def _dense(dense: Any) -> State:
     """Return the state of a sentence transformer's ``Dense``, without its mode, which use sets."""
     layers = dict(dense._modules)
     for name, layer in layers.items():
-        if lineage(type(layer))[0] in ("torch.Linear", "torch.Tanh", "torch.Identity"):
+        if class_and_base_names(type(layer))[0] in ("torch.Linear", "torch.Tanh", "torch.Identity"):
             layers[name] = with_attributes(type(layer), _without(attributes(layer), "training"))
     return State(_module(dense).held | {"_modules": layers})
 

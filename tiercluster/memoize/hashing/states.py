@@ -25,7 +25,7 @@ from operator import contains
 from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
@@ -80,9 +80,9 @@ def state_of(value: Any) -> State:
         return State(_attributes(value), (_CONTENTS[base](value),), is_direct=True)
     if hasattr(base, "__next__"):
         raise TypeError(f"a {kind.__qualname__} cannot be read without consuming it")
-    if base is object and is_users(kind) and _is_made_of_arguments(kind):
+    if base is object and is_user_code(kind) and _is_made_of_arguments(kind):
         return _immutable(value)
-    if _has_no_room(base) and (is_users(kind) or not _is_pickled_its_own_way(kind)):
+    if _has_no_room(base) and (is_user_code(kind) or not _is_pickled_its_own_way(kind)):
         return State(_nonempty_attributes(value), is_direct=True)
     state = _reduced(value)
     if base.__module__ == "pandas._libs.tslibs.offsets":
@@ -98,16 +98,16 @@ def is_record(kind: type) -> bool:
         return False
     if derives_from(kind, "pydantic.main:BaseModel"):
         return True
-    if native_base(kind) is object and not is_users(kind):
+    if native_base(kind) is object and not is_user_code(kind):
         return False
-    packages = {package_of(base) for base in kind.__mro__ if not is_users(base)}
+    packages = {package_of(base) for base in kind.__mro__ if not is_user_code(base)}
     return packages <= _RECORD_PACKAGES
 
 
 def states_of(records: list[Any]) -> tuple[list[dict[str, Any]], list[Any]]:
     """Return the `State.held` of records of one class, and their `State.rest` if they have any."""
     kind: type = type(records[0])
-    if is_users(kind) and native_base(kind) is object and not _is_made_of_arguments(kind):
+    if is_user_code(kind) and native_base(kind) is object and not _is_made_of_arguments(kind):
         return attributes_of_each(kind, records), []
     states = list(map(state_of, records))
     return [state.held for state in states], [state.rest for state in states]
@@ -119,7 +119,7 @@ def is_compared_by_identity(kind: Any) -> bool:
 
 def is_proxy(kind: type) -> bool:
     """Return whether a library's class forwards to outside state, such as the current request."""
-    return _forwards(kind) and not (is_standard(kind) or is_users(kind))
+    return _forwards(kind) and not (is_standard(kind) or is_user_code(kind))
 
 
 @lru_cache(MAX_CLASSES)
@@ -151,7 +151,7 @@ def without_notes(held: dict[str, Any]) -> dict[str, Any]:
 def _attributes(value: Any) -> dict[str, Any]:
     held = without_notes(attributes(value))
     kind: type = type(value)
-    if _is_pickled_its_own_way(kind) and is_users(kind):  # no pickle holds these
+    if _is_pickled_its_own_way(kind) and is_user_code(kind):  # no pickle holds these
         return {name: part for name, part in held.items() if type(part) is not threading.local}
     return held
 
@@ -209,7 +209,7 @@ def _reduced(value: Any) -> State:
     kind: type = type(value)
     base = native_base(kind)
     derived = (parent for parent in kind.__mro__ if issubclass(parent, base))
-    theirs: Any = next(parent for parent in derived if not is_users(parent))
+    theirs: Any = next(parent for parent in derived if not is_user_code(parent))
     if not _is_pickled_its_own_way(theirs):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")
@@ -303,7 +303,7 @@ def _omitted(value: Any, kept: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that belong in the fingerprint although the pickle leaves them out."""
     kind: type = type(value)
     others = {name: attribute for name, attribute in attributes(value).items() if name not in kept}
-    if is_users(kind) or not others:
+    if is_user_code(kind) or not others:
         return others
     known = names_in_library(kind)
     return {
@@ -323,7 +323,7 @@ def _counts(owner: type, name: str, value: Any) -> bool:
     kind: type = type(value)
     if kind in _CODE:
         return True
-    is_machinery = is_compared_by_identity(kind) and not is_users(kind) and value is not None
+    is_machinery = is_compared_by_identity(kind) and not is_user_code(kind) and value is not None
     return not is_machinery and (not name.startswith("_") or bool(library_name(owner)))
 
 
@@ -355,3 +355,12 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
         map(type, ({}.keys(), {}.values(), {}.items())), lambda value: (list(value), value.mapping)
     ),
 }
+
+
+def peek_attribute(value: Any, name: str, default: Any = None) -> Any:
+    """Get an attribute without ``__getattr__``, which may load the object or call a service."""
+    kind: Any = type(value)
+    try:
+        return kind.__getattribute__(value, name)
+    except AttributeError:
+        return default

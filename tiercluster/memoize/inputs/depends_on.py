@@ -15,7 +15,7 @@ from typing import Any, Final
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.libraries import distribution_version, library_version
-from tiercluster.memoize.code.origins import VARIADIC, is_users, signature_of
+from tiercluster.memoize.code.origins import VARIADIC, is_user_code, signature_of
 from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
@@ -60,7 +60,7 @@ class Outside:
                 self._paths.append(os.fspath(dependency))
             elif isinstance(dependency, type | ModuleType):
                 self.code.append(dependency)
-                if not is_users(dependency):
+                if not is_user_code(dependency):
                     is_class = isinstance(dependency, type)
                     self._add_library(dependency.__module__ if is_class else dependency.__name__)
             elif callable(dependency) and not inspect.iscoroutinefunction(dependency):

@@ -15,8 +15,8 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
-from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.hashing.bookkeeping import lineage
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
 from tiercluster.values.classes import attributes
 
 from .files import MAX_FILES
@@ -99,7 +99,7 @@ def _held_by(value: Any) -> Iterable[Any]:
 
 def _is_record(kind: type) -> bool:
     """Return whether the attributes of such an object hold what the user has put there."""
-    if kind.__name__ in _NAMESPACES or is_users(kind):
+    if kind.__name__ in _NAMESPACES or is_user_code(kind):
         return not issubclass(kind, type)
     return any(str(base.__module__).startswith("torch.utils.data.") for base in kind.__mro__)
 
@@ -107,7 +107,7 @@ def _is_record(kind: type) -> bool:
 def is_own_record(value: Any) -> bool:
     """Return whether a value is a record, and inherits no methods that might read its files."""
     kind = type(value)
-    return kind.__name__ in _NAMESPACES or all(map(is_users, kind.__mro__[:-1]))
+    return kind.__name__ in _NAMESPACES or all(map(is_user_code, kind.__mro__[:-1]))
 
 
 def _is_collection(value: Any) -> bool:
@@ -180,7 +180,7 @@ def _columns_of(value: Any) -> Iterable[Sequence[Any]]:
         return [value]
     if issubclass(kind, dict):
         return [list(islice(view(value), MAX_FILES)) for view in (dict.keys, dict.values)]
-    for name in lineage(kind):
+    for name in class_and_base_names(kind):
         if columns := _TEXT_COLUMNS.get(name):
             return islice(columns(value), MAX_SEARCHED)
     if issubclass(kind, (*_CONTAINERS, partial)):

@@ -27,7 +27,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, library_version
-from tiercluster.memoize.code.origins import portable
+from tiercluster.memoize.code.origins import portable_path
 from tiercluster.platforms.machines import host_name
 from tiercluster.platforms.paths import os_path, slashed, spellings_of
 from tiercluster.values.classes import class_named
@@ -371,7 +371,7 @@ class Surroundings(NamedTuple):
         if not os_path.lexists(link):
             return files.ABSENT
         project = self.project and os_path.join(os_path.realpath(self.project), "")
-        return digest_of(portable(os_path.realpath(link), project))
+        return digest_of(portable_path(os_path.realpath(link), project))
 
     def _is_left_out(self, recorded: Input) -> bool:
         """Return whether the function's ``untracked`` option now excludes a recorded input.

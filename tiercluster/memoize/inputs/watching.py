@@ -40,8 +40,8 @@ from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
     is_in_library,
-    is_users,
-    is_users_frame,
+    is_user_code,
+    is_user_frame,
 )
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import attributes
@@ -416,7 +416,7 @@ def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
     while frame is not None and (code := frame.f_code) is not _run_job.__code__:
         match _role_of(code.co_filename):
             case "reader" if reader is None:
-                reader = Reader.USER if is_users_frame(frame) else Reader.LIBRARY
+                reader = Reader.USER if is_user_frame(frame) else Reader.LIBRARY
                 if reader <= above:
                     return None
             case "cache":
@@ -564,7 +564,7 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
     for watch in _watches():
         watch.imports.add(module)
     loaded: Any = sys.modules.get(module)  # if it is not, `_on_exec` will see it
-    if (known := globals_in(loaded)) and is_users(loaded):
+    if (known := globals_in(loaded)) and is_user_code(loaded):
         wanted = definitions_in(module, _texts_of_loader(frame))
         for plugin in filter(None, (file_of(known), *wanted)):
             _note_plugin(frame, plugin)
@@ -578,7 +578,7 @@ def _texts_of_loader(frame: FrameType) -> list[str]:
     """
     *_, (caller, _) = islice(walk_stack(frame), 3)  # `import_module` itself takes two frames
     # Before Python 3.13, reading a frame's variables changes its `locals()`, and keeps them alive.
-    own = {} if is_users_frame(caller) else caller.f_locals
+    own = {} if is_user_frame(caller) else caller.f_locals
     held = (*own.values(), *attributes(own.get("self")).values())
     return [text for text in held if type(text) is str and len(text) <= MAX_NAME_CHARS]
 
@@ -721,7 +721,7 @@ def _remember(frame: FrameType | None, name: str) -> None:
     `torch.compile` would make all functions that use PyTorch depend on the model's module.
     """
     library = ""
-    while frame is not None and not is_users_frame(frame):
+    while frame is not None and not is_user_frame(frame):
         if _role_of(frame.f_code.co_filename) == "reader":
             library = str(frame.f_globals.get("__name__")).partition(".")[0]
         frame = frame.f_back

@@ -196,7 +196,7 @@ def seed_parameters(function: Any) -> frozenset[str]:
     """Return the local names that a function uses as seeds, as in ``default_rng(seed)``."""
     if not isinstance(function, FunctionType):
         return frozenset()
-    uses = [event for event, _ in analyze(function.__code__).course if isinstance(event, Use)]
+    uses = [event for event, _ in analyze(function.__code__).events if isinstance(event, Use)]
     return frozenset(
         seed.name
         for maker, seed in pairwise(uses)

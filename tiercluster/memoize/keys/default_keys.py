@@ -38,22 +38,23 @@ from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
     innermost,
-    is_users,
+    is_user_code,
     module_name,
-    portable,
+    portable_path,
 )
 from tiercluster.memoize.hashing.changes import (
     USE_CONSTANT,
     Fill,
     Fingerprint,
     advice_for_change,
-    is_changed,
-    loads_in,
-    note_fills,
+    is_mutated,
+    lazy_loads_in,
+    remember_fills,
 )
-from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.constants import release_unused
-from tiercluster.memoize.hashing.fingerprints import MEMO, Description, HashBy, Labels, Scope
+from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER, Description, HashBy, Scope
+from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
@@ -547,7 +548,7 @@ class DefaultKeys:
                 if not os_path.exists(path):
                     self._caveats.add(Caveat(_NO_FILE, path, "Check that path in depends_on="))
             for label, validator in outside.validators():
-                inputs[labels.of(object(), label)] = digest_of(validator)
+                inputs[labels.label_for(object(), label)] = digest_of(validator)
         for path, with_directories in paths.items():
             held = files.contents(path, with_directories=with_directories)
             below = sorted((name[len(path) :], digest) for name, digest in held.items())
@@ -572,7 +573,7 @@ class DefaultKeys:
         return max(times, key=times.__getitem__)
 
     def _file_label(self, path: str) -> str:
-        return f"file {portable(path, self._checkout)}"
+        return f"file {portable_path(path, self._checkout)}"
 
     def _with_key(self, call: Call) -> Call:
         own = [reach.digest for reach in call.reaches[:1]]
@@ -668,7 +669,7 @@ class DefaultKeys:
             item: The item.
         """
         found = self._fingerprint(Argument(name, name, item), self._description(), None)
-        return self._group_of([shared, found.settled])
+        return self._group_of([shared, found.core_digest])
 
     def complete_items(
         self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
@@ -688,7 +689,7 @@ class DefaultKeys:
         others = [argument for argument in shared.arguments if argument.name != name]
         label = f"argument {name}"
         # Describing a string or a number leaves nothing behind, so all of them share a description.
-        primitives = LEAVES - self._tracking.hash_by.keys()
+        primitives = PRIMITIVES - self._tracking.hash_by.keys()
         of_primitives = self._description()
         forget = self.calls.discard
         for call, item in items:
@@ -697,13 +698,13 @@ class DefaultKeys:
             found = self._fingerprint(argument, description, None)
             if found.refusal:
                 raise self._refusal(argument, found.refusal)
-            call.group = self._group_of([shared.group, found.settled])
+            call.group = self._group_of([shared.group, found.core_digest])
             call.version = shared.version
             call.key = call.group + ending
             call.arguments = (argument, *others)
             call.reaches = shared.reaches
             call.inputs = {label: found.digest}
-            if type(item) not in LEAVES:
+            if type(item) not in PRIMITIVES:
                 call.hashed = [[(argument, found)]]
             if description.definitions or description.paths or description.has_tensors:
                 call.is_watched = shared.is_watched
@@ -757,14 +758,14 @@ class DefaultKeys:
                 caveat = Caveat(_UNSEEDED, repr(argument.name), "Pass a number", argument.name)
                 self._caveats.add(caveat)
             inputs[f"argument {argument.name}"] = found.digest
-            if type(argument.value) not in LEAVES:
+            if type(argument.value) not in PRIMITIVES:
                 hashed.append((argument, found))
                 if description.has_store:
                     description.has_store = False  # for the next argument
                     self._warn_of_store(argument.name)
             # Without its defaults, a call stays in its group when one is edited or added.
             if argument.default is Parameter.empty or not self._is_default(argument, found):
-                given.append((argument.slot, found.settled))
+                given.append((argument.slot, found.core_digest))
         call.hashed = [hashed]
         call.group = self._group_of(given)
         call.inputs = inputs
@@ -790,10 +791,10 @@ class DefaultKeys:
         value = argument.value
         known = len(description.paths)
         if type(value) is ClassOf:
-            digest = digest_of(description.any_class(value.kind))
+            digest = digest_of(description.describe_any_class(value.kind))
             return Fingerprint(digest, digest)
         try:
-            return description.argument(value)
+            return description.fingerprint_argument(value)
         except TypeError as error:
             if value is not argument.default:
                 raise self._refusal(argument, error) from error
@@ -813,7 +814,9 @@ class DefaultKeys:
         if value is default or type(value) is not type(default):
             return value is default
         with suppress(TypeError):
-            return self._description().argument(default).settled == found.settled
+            return (
+                self._description().fingerprint_argument(default).core_digest == found.core_digest
+            )
         return False
 
     def _refusal(self, argument: Argument, why: object) -> NoKey:
@@ -918,7 +921,7 @@ class DefaultKeys:
             for label, value in outside.values(arguments):
                 description = Description(labels, self._tracking.hash_by, self._checkout)
                 try:
-                    found[labels.of(object(), label)] = description.digest(value)
+                    found[labels.label_for(object(), label)] = description.digest(value)
                 except TypeError as error:
                     raise NoKey(self._name, f"the {label} has no key", f" ({error})") from error
                 call.paths = [*call.paths, *description.paths]
@@ -941,7 +944,7 @@ class DefaultKeys:
         """
         for memo, digest in _memos_of(call):
             known = _memo_inputs.get(memo)
-            is_helper = type(memo) is MEMO
+            is_helper = type(memo) is LRU_CACHE_WRAPPER
             is_filled = memo.cache_info().currsize if is_helper else known is not None
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
@@ -982,14 +985,14 @@ class DefaultKeys:
         changed = {
             name: f"{_RETURN_IT}. {advice_for_change(old, new)}"
             for name, old, new in pairs
-            if is_changed(old, new, assigned)
+            if is_mutated(old, new, assigned)
         }
         if changed:
             self._caveats.add(*(Caveat(_CHANGES, repr(name), changed[name]) for name in changed))
             raise ChangedArgument(f"it has changed its argument {listed([*map(repr, changed)])}")
         for _, before, after in pairs:
-            note_fills(before, after)
-        call.loads = [fill for _, _, after in pairs for fill in loads_in(after)]
+            remember_fills(before, after)
+        call.loads = [fill for _, _, after in pairs for fill in lazy_loads_in(after)]
 
     def _hashed_again(
         self, call: Call, hashed: _Hashed
@@ -1070,7 +1073,7 @@ class DefaultKeys:
         user's transformers, not their code.
         """
         for home, path in sorted(found):
-            if (module := sys.modules.get(home)) is None or not is_users(module):
+            if (module := sys.modules.get(home)) is None or not is_user_code(module):
                 continue
             start = module_name(vars(module))
             name = path.rpartition(".")[2]
@@ -1092,7 +1095,7 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:
 
 
 def _outdated_memo(memo: Any, since: str) -> Caveat:
-    is_helper = type(memo) is MEMO
+    is_helper = type(memo) is LRU_CACHE_WRAPPER
     name = getattr(memo, "__name__", "the helper") if is_helper else memo.name
     reset = f"call {name}.cache_clear()" if is_helper else f"reset {name}"
     what = f"may store what {{}} remembers from before {since}"

@@ -35,8 +35,8 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import analyze
-from tiercluster.memoize.code.origins import globals_in, is_users
-from tiercluster.memoize.hashing.fingerprints import Labels
+from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_standard, reducer_of
 from tiercluster.memoize.reach.variables import Rereading
 from tiercluster.values import shapes
@@ -253,7 +253,7 @@ class _GuardedPickler(_Pickler):
         """
         if not self._tokens:
             return
-        own = set(filter(is_users, self._met))
+        own = set(filter(is_user_code, self._met))
         states = [attributes(item) for item in held if type(item) in own]
         if _not_within([[value], *states], self._tokens) != self._tokens:
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
@@ -265,7 +265,7 @@ class _GuardedPickler(_Pickler):
         reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
         if isinstance(reduced, str) or issubclass(kind, Enum):  # it is looked up, not made
             return reduced
-        if any(map(is_users, _hooks_of(kind).values())):
+        if any(map(is_user_code, _hooks_of(kind).values())):
             held = _state_of(item)
             lost = _omitted(held, reduced)
             self.expected.append((item, {name: held[name] for name in held if name not in lost}))
@@ -292,7 +292,7 @@ class _GuardedPickler(_Pickler):
         A library may set attributes on its own tables, and set them again when it is loaded, as
         statsmodels does with a formula.
         """
-        if "__setstate__" in _hooks_of(kind) and not is_users(kind):
+        if "__setstate__" in _hooks_of(kind) and not is_user_code(kind):
             self._entrusted.update({id(value): value for value in state.values()})
 
 
@@ -336,7 +336,12 @@ def _converts_its_contents(kind: type) -> bool:
     added = (ancestor for ancestor in kind.__mro__ if ancestor not in base.__mro__)
     own = {name for ancestor in added for name in vars(ancestor)}
     has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
-    if base not in _BUILT_IN or not is_users(kind) or has_hooks or kind in copyreg.dispatch_table:
+    if (
+        base not in _BUILT_IN
+        or not is_user_code(kind)
+        or has_hooks
+        or kind in copyreg.dispatch_table
+    ):
         return False
     return not own.isdisjoint(_FILLING)
 
@@ -363,7 +368,7 @@ def _check_finalizer(kind: type) -> None:
     pickle would copy a file descriptor.
     """
     owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
-    if owner is not None and is_users(owner):
+    if owner is not None and is_user_code(owner):
         raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
     is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
     if kind is weakref.finalize or (is_copied_blindly and "fileno" in definitions(kind)):
@@ -416,14 +421,14 @@ def _is_added(kind: type, name: str, held: Any) -> bool:
 
     A library knows which of its own attributes it can leave out.
     """
-    if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
+    if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_user_code(type(held)):
         return False
     return _is_users_name(kind, name)
 
 
 @lru_cache(MAX_CLASSES)
 def _is_users_name(kind: type, name: str) -> bool:
-    own = [base for base in kind.__mro__ if is_users(base)]
+    own = [base for base in kind.__mro__ if is_user_code(base)]
     theirs = [base for base in kind.__mro__ if base not in own]
     if name in definitions(kind) and name not in _own_slots(own):
         return False
@@ -474,7 +479,7 @@ def _class_by_name(kind: type) -> Any:
     generic = vars(kind).get("__pydantic_generic_metadata__")
     if generic and generic["origin"]:  # ``Page[Item]`` is a class that no module needs to hold
         return getitem, (generic["origin"], generic["args"])
-    is_own = is_users(kind) and (_fields_of(kind) or class_named(_full_name(kind)) is not None)
+    is_own = is_user_code(kind) and (_fields_of(kind) or class_named(_full_name(kind)) is not None)
     if module_of(kind) != SCRIPT and not is_own:
         return NotImplemented
     return _class, (name_of(kind), _fields_of(kind))
@@ -585,7 +590,7 @@ def _users_modules(count: int) -> frozenset[str]:
         count: The number of all loaded modules, so that the answer is cached until the next import.
     """
     loaded = sys.modules.copy().items()
-    found = (name for name, module in loaded if globals_in(module) and is_users(module))
+    found = (name for name, module in loaded if globals_in(module) and is_user_code(module))
     return frozenset(found) - {SCRIPT, "__mp_main__"}
 
 

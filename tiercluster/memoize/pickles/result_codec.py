@@ -25,7 +25,7 @@ from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.libraries import PYTHON, is_library
-from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.outputs import named_outputs
 from tiercluster.memoize.inputs.traces import ANYWHERE, Input, Kind, Root, version_input
@@ -279,5 +279,5 @@ def _watch_for_late_classes() -> Callable[[], bool]:
     scope.stored_classes.clear()
     late = set(islice(sys.modules.copy(), scope.modules_before, None))
     return lambda: any(
-        module_of(kind) in late and not is_users(kind) for kind in scope.stored_classes
+        module_of(kind) in late and not is_user_code(kind) for kind in scope.stored_classes
     )

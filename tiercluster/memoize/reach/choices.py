@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import Route, digest_of
-from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.states import is_record
 from tiercluster.values.classes import attributes, native_base
 
@@ -230,7 +230,7 @@ class _Entry:
 
         Those that are met again are added to ``repeated``.
         """
-        found = [value for value in values if type(value) not in LEAVES]
+        found = [value for value in values if type(value) not in PRIMITIVES]
         seen = set[int]()
         for value in found:  # it grows
             kind = type(value)
@@ -240,7 +240,7 @@ class _Entry:
                 seen.add(id(value))
                 views = _views_of(value)
                 yield value, sum(map(len, views))
-                found += [cell for cell in [*chain(*views)] if type(cell) not in LEAVES]
+                found += [cell for cell in [*chain(*views)] if type(cell) not in PRIMITIVES]
 
 
 def _views_of(value: Any) -> list[Collection[Any]]:

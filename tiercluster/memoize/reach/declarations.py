@@ -10,9 +10,9 @@ from weakref import WeakSet, ref
 
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import checkout_with
-from tiercluster.memoize.hashing.columns import LEAVES, SLICE_CHARS
+from tiercluster.memoize.hashing.columns import PRIMITIVES, SLICE_CHARS
 from tiercluster.memoize.hashing.constants import Constant, declare, forget, release_unused
-from tiercluster.memoize.hashing.fingerprints import Labels
+from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.references import variables_in
 
 from .variables import Rereading
@@ -38,11 +38,11 @@ def constant(value: T) -> T:
         The value itself.
     """
     release_unused()
-    if type(value) in LEAVES and length_hint(value) <= SLICE_CHARS:
+    if type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS:
         return value  # it is quick to hash, and Python may share it with unrelated code
     checkout = checkout_with(sys._getframe(1).f_globals)
     try:
-        declare(value, _Declaration(checkout).describe(value))
+        declare(value, _Declaration(checkout).to_constant(value))
     except TypeError as error:
         forget(id(value))
         caveats = Caveats("tiercluster.constant", constant)
@@ -61,7 +61,7 @@ class _Declaration(Rereading):
         self._kinds = set[type]()
         self._variables = set[str]()
 
-    def describe(self, value: object) -> Constant:
+    def to_constant(self, value: object) -> Constant:
         digest = self.digest(value)
         return Constant(
             digest=digest,
@@ -78,9 +78,9 @@ class _Declaration(Rereading):
             has_store=self.has_store,
         )
 
-    def _described(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, levels: int) -> Any:
         self._kinds.add(type(value))
-        return super()._described(value, levels)
+        return super()._describe_by_type(value, levels)
 
     def _note_group(self, group: list[Any]) -> None:
         self._kinds.add(type(group[0]))

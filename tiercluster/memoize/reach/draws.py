@@ -64,8 +64,8 @@ def _passes_generator(code: CodeType) -> bool:
 def _is_jitter(draw: Use, code: CodeType) -> bool:
     """Return whether a draw only sets the length of a pause, as before a retry."""
     statements = statements_of(code)
-    pauses = [statement for statement in statements if "sleep" in statement.words]
-    lengths = {word for pause in pauses for word in pause.words}
+    pauses = [statement for statement in statements if "sleep" in statement.names_read]
+    lengths = {word for pause in pauses for word in pause.names_read}
     drawing = [statement for statement in statements if draw in statement.uses]
     only_pause = (statement in pauses or statement.variable in lengths for statement in drawing)
     return bool(drawing) and all(only_pause)

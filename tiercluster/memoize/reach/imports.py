@@ -36,17 +36,17 @@ from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
-from tiercluster.memoize.code.libraries import content_of
+from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     directories_of,
     file_of,
     globals_in,
     is_in_library,
-    is_users,
-    is_users_package,
+    is_user_code,
+    is_user_package,
 )
-from tiercluster.memoize.hashing.fingerprints import MEMO
+from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT
@@ -158,7 +158,7 @@ def as_function(path: str, source: bytes, known: dict[str, Any]) -> FunctionType
     source = re.sub(rb"(?m)^if __name__ *==.*(\n([ \t\r#].*)?$)*", b"", source)
     with suppress(SyntaxError, ValueError):
         # A walk follows names, so ``import *`` becomes an import of all that the code uses.
-        used = ", ".join(["__name__", *analyze(compile(source, path, "exec")).words])
+        used = ", ".join(["__name__", *analyze(compile(source, path, "exec")).names_read])
         source = re.sub(rb"\bimport *\*", f"import {used}".encode(), source)
         return FunctionType(compile(source, path, "exec"), known)
     return None
@@ -170,7 +170,7 @@ def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
     A plugin may read them. Each comes as the globals of its module, and its name.
     """
     script = globals_in(sys.modules.get(SCRIPT))
-    source = content_of(file_of(script) or "").decode(errors="replace")
+    source = read_or_empty(file_of(script) or "").decode(errors="replace")
     words = set(re.findall(r"\b(?!__)\w+", source))
     held = set(map(id, script.values()))
     for _, module in sorted(sys.modules.copy().items()):
@@ -185,7 +185,7 @@ def filled_memos() -> set[Any]:
     """Return the functions under `functools.cache` in the user's modules that hold any result."""
     modules = map(globals_in, filter(package_with, sys.modules.copy().values()))
     held = (value for known in modules for value in list(known.values()))
-    memos: list[Any] = [value for value in held if type(value) is MEMO]
+    memos: list[Any] = [value for value in held if type(value) is LRU_CACHE_WRAPPER]
     return {memo for memo in memos if memo.cache_info().currsize}
 
 
@@ -279,7 +279,7 @@ class _Ahead:
         if not levels:
             return
         for function in _functions_in(value):
-            if (function, is_called) not in self._followed and is_users(function):
+            if (function, is_called) not in self._followed and is_user_code(function):
                 self._followed.add((function, is_called))
                 self._go_through(function, levels - 1, is_called)
 
@@ -289,7 +289,7 @@ class _Ahead:
         self._searched += analyze(function.__code__).size
         known = function.__globals__
         variables = closure_of(function)
-        for step, is_always_run in analyze(function.__code__).course:
+        for step, is_always_run in analyze(function.__code__).events:
             is_certain = is_called and is_always_run
             if isinstance(step, Import):
                 variables[step.variable] = self._imported(step, known, is_certain)
@@ -312,7 +312,7 @@ class _Ahead:
             package = name.partition(".")[0]
             qualified = f"{name}.{statement.variable}"
             is_wanted = is_certain and not self._leaves_out(qualified, statement.variable)
-            if is_wanted and is_users_package(package):
+            if is_wanted and is_user_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             failure = f"{statement.module or '.'}: {error!r}"
@@ -336,7 +336,7 @@ def _prepares(value: Any, use: Use) -> bool:
 def _reached(value: Any, path: tuple[str, ...], may_load: bool) -> Any:
     """Follow a chain of attributes, or return None. Only the user's lazy modules run any code."""
     for name in path:
-        if may_load and issubclass(type(value), ModuleType) and is_users(value):
+        if may_load and issubclass(type(value), ModuleType) and is_user_code(value):
             with suppress(Exception):  # if it fails, the function will find out
                 getattr(value, name)
         value = inspect.getattr_static(value, name, None)

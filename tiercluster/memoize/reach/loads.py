@@ -17,10 +17,10 @@ from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import analyze, steps_of
-from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.code.writes import looks_first, writes_in
-from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.code.bytecode import analyze, instructions_of
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.writes import checks_before_writing, writes_in
+from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.values.classes import attributes
 
 from .uses import static_attribute
@@ -60,7 +60,7 @@ def contents_of(value: Any) -> dict[str, Content]:
     """Describe a variable's value, and its attributes if it is the user's own object."""
     kind: type = type(value)
     found = {_ITSELF: Content(id(value), _count_loaded(value))}
-    if kind is SimpleNamespace or is_users(kind):
+    if kind is SimpleNamespace or is_user_code(kind):
         for name, held in attributes(value).items():
             member = static_attribute(kind, (name,))
             loader = member.func if type(member) is cached_property else None
@@ -75,7 +75,7 @@ def _count_loaded(value: Any) -> int | None:
     if issubclass(kind, dict) and dict.__len__(value) <= MAX_LOADED:
         # New numbers and strings in a dict are usually counts or ids.
         kinds = list(map(type, dict.values(value)))
-        return len(kinds) - sum(map(LEAVES.__contains__, kinds))
+        return len(kinds) - sum(map(PRIMITIVES.__contains__, kinds))
     return 1 if kind in (list, set) and value else 0  # what is added to a filled list is no load
 
 
@@ -119,7 +119,7 @@ def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> 
         if is_fed and not _gets_no_arguments(function, functions):
             if code.co_name != "__init__":
                 return Load(name, ())
-        elif writes and any(looks_first(caller.__code__, code) for caller in functions):
+        elif writes and any(checks_before_writing(caller.__code__, code) for caller in functions):
             loaders.append(function)
     return Load(name, loaders)
 
@@ -133,7 +133,7 @@ def _gets_no_arguments(loader: FunctionType, functions: Sequence[FunctionType]) 
 
 def _are_bare_calls(code: CodeType, name: str) -> Iterator[bool]:
     """Yield for each mention of a name whether it is a call without arguments."""
-    steps = (step for step in steps_of(code) if step.name != "PRECALL")
+    steps = (step for step in instructions_of(code) if step.name != "PRECALL")
     for step, following in pairwise(steps):
         if type(step.argument) is CodeType:
             yield from _are_bare_calls(step.argument, name)

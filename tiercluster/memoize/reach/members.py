@@ -11,8 +11,9 @@ from functools import cached_property, partialmethod, singledispatchmethod
 from types import DynamicClassAttribute, FunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
-from tiercluster.memoize.code.origins import innermost, is_users, module_name
-from tiercluster.memoize.hashing.fingerprints import own_attribute, type_structure
+from tiercluster.memoize.code.origins import innermost, is_user_code, module_name
+from tiercluster.memoize.hashing.states import peek_attribute
+from tiercluster.memoize.hashing.type_hints import type_structure
 from tiercluster.values.classes import attributes, package_of
 
 # What Python derives from the other members of a class, and what tells nothing of its behavior.
@@ -27,7 +28,7 @@ _CLASS_NOTES = frozenset(
 
 def libraries_of(kind: type) -> set[str]:
     """Return the third-party packages of a class's bases and metaclass, which may add members."""
-    found = {package_of(base) for base in (*kind.__mro__, type(kind)) if not is_users(base)}
+    found = {package_of(base) for base in (*kind.__mro__, type(kind)) if not is_user_code(base)}
     return found - sys.stdlib_module_names
 
 
@@ -39,7 +40,9 @@ def frameworks_of(kind: type) -> set[str]:
     """
     libraries = libraries_of(kind)
     family = (*kind.__mro__, *type.__subclasses__(kind)) if libraries else ()
-    members = ((owner, *item) for owner in filter(is_users, family) for item in vars(owner).items())
+    members = (
+        (owner, *item) for owner in filter(is_user_code, family) for item in vars(owner).items()
+    )
     fields = (
         member
         for owner, name, member in members
@@ -56,7 +59,7 @@ def is_bare(member: Any) -> bool:
 
 
 def is_wrapper(member: Any) -> bool:
-    return "__wrapped__" in own_attribute(member, "__dict__", ())
+    return "__wrapped__" in peek_attribute(member, "__dict__", ())
 
 
 def is_derived(kind: type, name: str, member: Any) -> bool:
@@ -80,7 +83,7 @@ def is_derived(kind: type, name: str, member: Any) -> bool:
     code = function.__code__
     is_generated = code.co_qualname.startswith("__create_fn__") or "<attrs " in code.co_filename
     is_of_tuple = module_name(function.__globals__).startswith("namedtuple_")
-    return is_generated or is_of_tuple or not is_users(function)
+    return is_generated or is_of_tuple or not is_user_code(function)
 
 
 def is_special_data(name: str, member: Any) -> bool:
@@ -97,7 +100,9 @@ def is_table_of_library(kind: type, name: str, member: Any) -> bool:
     Such a base mostly makes one for each subclass, in an order that may follow the hash seed.
     """
     is_of_names = issubclass(type(member), dict) and set(map(type, member)) <= {str}
-    return is_of_names and any(name in vars(base) and not is_users(base) for base in kind.__mro__)
+    return is_of_names and any(
+        name in vars(base) and not is_user_code(base) for base in kind.__mro__
+    )
 
 
 def member_content(member: Any) -> Any:
@@ -111,9 +116,9 @@ def member_content(member: Any) -> Any:
             member.fget,
             member.fset,
             member.fdel,
-            is_users(kind) and attributes(member) | {"__doc__": None},
+            is_user_code(kind) and attributes(member) | {"__doc__": None},
         )
-    if kind.__name__ == cached_property.__name__ and not is_users(kind):  # also that of Django
+    if kind.__name__ == cached_property.__name__ and not is_user_code(kind):  # also that of Django
         return kind, member.func
     if kind is partialmethod:
         return kind, member.func, member.args, member.keywords

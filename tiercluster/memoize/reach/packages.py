@@ -22,12 +22,12 @@ from blake3 import blake3
 
 from tiercluster.common.file_stamps import stamp_of
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.libraries import content_of, locations_of
+from tiercluster.memoize.code.libraries import locations_of, read_or_empty
 from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
-    is_users,
-    is_users_package,
+    is_user_code,
+    is_user_package,
     module_name,
 )
 from tiercluster.memoize.inputs.files import status_of
@@ -61,7 +61,7 @@ class _AllPackages(frozenset[str]):
     """Contains all packages of the user's. Iterating gives only those that were found large."""
 
     def __contains__(self, package: object) -> bool:
-        return package not in ("", SCRIPT) and is_users_package(str(package))
+        return package not in ("", SCRIPT) and is_user_package(str(package))
 
 
 class Budget:
@@ -93,7 +93,7 @@ class Budget:
         if package in ("", SCRIPT) or package in self._large:
             return
         # Code that cannot be imported by its name, as from `runpy`, has no package to count by.
-        if self.total > MAX_TOTAL_WORK and is_users_package(package):
+        if self.total > MAX_TOTAL_WORK and is_user_package(package):
             raise TooLarge(_AllPackages({*self._large, package}))
         self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
         is_spent = self._spent[package] > MAX_WORK
@@ -113,7 +113,7 @@ def package_with(definition: Any) -> str:
         module = str(module_of(definition))
     else:
         module = module_name(globals_in(definition))
-    return module.partition(".")[0] if is_users(definition) else ""
+    return module.partition(".")[0] if is_user_code(definition) else ""
 
 
 class Sources:
@@ -240,13 +240,13 @@ def _words_in(pattern: str, text: str) -> list[set[str]]:
 @lru_cache(MAX_SOURCES)
 def _text_naming(package: str, path: str, stamp: object) -> str:
     """Return the text of a Python file if it mentions the package, or an empty string."""
-    content = content_of(path) if path.endswith(".py") else b""
+    content = read_or_empty(path) if path.endswith(".py") else b""
     return content.decode(errors="replace") if package.encode() in content else ""
 
 
 @lru_cache(MAX_SOURCES)
 def _file_digest(path: str, stamp: object) -> bytes:
-    return blake3(content_of(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
+    return blake3(read_or_empty(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
 
 
 @lru_cache(MAX_SOURCES)

@@ -29,7 +29,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.caveats import UNNOTICED, Caveat
 from tiercluster.memoize.code.bytecode import (
     Access,
-    Code,
+    CodeAnalysis,
     Import,
     Route,
     Use,
@@ -42,27 +42,26 @@ from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
     innermost,
-    is_users,
-    is_users_package,
+    is_user_code,
+    is_user_package,
     module_name,
-    portable,
+    portable_path,
 )
 from tiercluster.memoize.code.writes import FILLERS
-from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, advice_for_change
-from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.changes import Fingerprint, accept_if_only_fills, advice_for_change
+from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.constants import CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import (
-    MEMO,
+    LRU_CACHE_WRAPPER,
     Description,
     HashBy,
-    Labels,
-    MergingLabels,
     Scope,
     StandsFor,
-    own_attribute,
 )
+from tiercluster.memoize.hashing.labels import Labels, MergingLabels
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.held_names import held_strings, strings_in
 from tiercluster.platforms.paths import os_path
@@ -326,10 +325,10 @@ class _CountingReading(Reading):
 
     values: dict[int, object]
 
-    def of(self, value: Any, levels: int) -> Any:
-        if type(value) not in LEAVES:
+    def describe(self, value: Any, levels: int) -> Any:
+        if type(value) not in PRIMITIVES:
             self.values[id(value)] = value
-        return super().of(value, levels)
+        return super().describe(value, levels)
 
 
 _own_changes: Recent[_Place, _OwnChange] = Recent(MAX_OWN_CHANGES)
@@ -388,7 +387,7 @@ def fingerprint(value: Any) -> str:
         TypeError: A part of the value cannot be hashed. The message says which.
     """
     description = Description(Labels(), {})
-    description.classes_count = False
+    description.includes_class_code = False
     description.trusts_constants = False
     digest = description.digest(value)
     reaches = [
@@ -639,7 +638,7 @@ class Reach:
         after = now.variables.get(label)
         if not before or not after or before.address != after.address:
             return False
-        return adopt_fills(before.fingerprint, after.fingerprint)
+        return accept_if_only_fills(before.fingerprint, after.fingerprint)
 
     def _writers(self, label: str, now: Reach) -> frozenset[str]:
         """Return the labels of the functions that may have caused a variable's change.
@@ -686,7 +685,9 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
         return None
     selection = choice.selection(origin.keys or {})
     texts = [value for value in selection.values if type(value) is str]
-    if not selection.is_light or any(portable(text, origin.checkout) != text for text in texts):
+    if not selection.is_light or any(
+        portable_path(text, origin.checkout) != text for text in texts
+    ):
         return None
     digest = digest_of(selection.content())
     symbols = {reader.label: digest}
@@ -716,7 +717,7 @@ def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, b
     for _ in range(MAX_MERGING_WALKS):
         labels = MergingLabels(distinct)
         reach = _Walk(origin, reverted, labels).run()
-        symbols = [(labels.hashed(label), symbol) for label, symbol in reach.symbols.items()]
+        symbols = [(labels.text_to_hash(label), symbol) for label, symbol in reach.symbols.items()]
         if not (differing := _differing(symbols)):
             return dict(symbols)
         distinct |= differing
@@ -788,7 +789,7 @@ class _Walk:
                 self._visited.add(visit)
                 self._visiting = label
                 self._package = package_with(definition)
-                described = self._definition(self._labels.hashed(label), definition, context)
+                described = self._definition(self._labels.text_to_hash(label), definition, context)
                 self._found.symbols[label] = digest_of([self._found.symbols.get(label), described])
             if not self._queue:
                 self._settle()
@@ -837,7 +838,7 @@ class _Walk:
             return self._function(label, definition, context)
         if isinstance(definition, type):
             return self._class(label, definition, context.but(Unknown.WARN))
-        if type(definition) is MEMO:
+        if type(definition) is LRU_CACHE_WRAPPER:
             if package_with(innermost(definition)) not in self._origin.large:
                 untracked, hash_by, *_ = context.tracking
                 options = Tracking(untracked, hash_by, function=self._origin.tracking.function)
@@ -953,7 +954,7 @@ class _Walk:
             read = partial(self._read_selected, (id(owner), name), label, getter, context)
             self._add(label, read, context)
         self._follow(label, context, is_log=is_log)
-        return self._labels.hashed(label)
+        return self._labels.text_to_hash(label)
 
     def _add(self, label: str, read: Callable[[], _Variable], context: _Context) -> _Variable:
         start = self._guards.position()
@@ -973,7 +974,7 @@ class _Walk:
 
     def _label(self, owner: object, label: str, context: _Context) -> str:
         number = self._rules_number(context)
-        return self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
+        return self._labels.label_for(owner, f"{label} (hash_by #{number})" if number else label)
 
     def _read(
         self,
@@ -1084,7 +1085,7 @@ class _Walk:
         if use.route and is_plain(value, use.route[0]):
             reader = _Reader(owner, use.name, label, getter, context, is_log)
             self._readers.append((reader, use.route, frozenset()))
-            return self._labels.hashed(self._label(owner, label, context))
+            return self._labels.text_to_hash(self._label(owner, label, context))
         return self._variable(owner, use.name, label, getter, context, is_log=is_log)
 
     def _bookkeeper(
@@ -1153,9 +1154,9 @@ class _Walk:
             return self._variable(module, use.name, label, lambda: module, context)
         if use.path[0] not in known and "__getattr__" in known:
             self._global(known, Use("__getattr__", is_global=True), context)
-        if not is_users(module) or package_with(module) in self._origin.large:
+        if not is_user_code(module) or package_with(module) in self._origin.large:
             use = use._replace(route=())  # its code may read the rest, unseen
-        return self._global(known, use.inside(), context)
+        return self._global(known, use.inside_module(), context)
 
     # --- variables of which only some is read (see `selections` and `choices`) ------------------
 
@@ -1183,7 +1184,7 @@ class _Walk:
                 self._variable(*reader[:-1], is_log=reader.is_log, routes=routes)
 
     def _choice_in(self, reader: _Reader, choosers: frozenset[str]) -> Choice:
-        routes = frozenset(use.knowing(choosers).route for use in self._uses[reader.label])
+        routes = frozenset(use.with_known_keys(choosers).route for use in self._uses[reader.label])
         selection = Selection(reader.getter, routes, reader.context.tracking.hash_by, None)
         if selection.is_whole or self._is_in_doubt(reader):
             return Choice(reader, WHOLE, frozenset())
@@ -1235,16 +1236,16 @@ class _Walk:
         known = function.__globals__
         if function.__closure__:  # read-only, but ``%autoreload`` replaces it all the same
             self._guards.attribute(function, "__closure__")
-        if not is_users(function):
+        if not is_user_code(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
         self.budget.spend(self._package, code.size)
         self._found.functions.append(function)
         choosers = self._choosers if function is self._origin.root else ()
-        code = code._replace(uses=tuple(use.knowing(choosers) for use in code.uses))
+        code = code._replace(uses=tuple(use.with_known_keys(choosers) for use in code.uses))
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
         self._found.mentioned |= code.mentioned
-        self._found.words |= code.words
+        self._found.words |= code.names_read
         self._found.strings |= code.strings
         introspected = (name for name, by in INTROSPECTED.items() if words.intersection(by))
         self._found.mentioned.update(introspected)
@@ -1258,13 +1259,13 @@ class _Walk:
         return [
             code.digest,
             self._guards.attribute(function, "__name__"),  # pandas names a column after it
-            portable(script, self._origin.checkout) if script else None,
+            portable_path(script, self._origin.checkout) if script else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
             [list(self._imported(function, statement, code, context)) for statement in imports],
         ]
 
-    def _note_writes(self, label: str, code: Code) -> None:
+    def _note_writes(self, label: str, code: CodeAnalysis) -> None:
         for name in code.assigned:
             self._found.written[name].add(label)
             self._found.assigned[name].add(label)
@@ -1279,7 +1280,7 @@ class _Walk:
                     self._found.altered.update(use.path, (use.name, use.target))
 
     def _library_function(
-        self, label: str, function: FunctionType, code: Code, context: _Context
+        self, label: str, function: FunctionType, code: CodeAnalysis, context: _Context
     ) -> Any:
         """Describe a function that a library has made, usually the wrapper of a decorator.
 
@@ -1310,7 +1311,7 @@ class _Walk:
             if name not in written:
                 continue
             for option in options_in(value, written[name]):
-                getter = partial(own_attribute, value, option, MISSING)
+                getter = partial(peek_attribute, value, option, MISSING)
                 self._found.written[option].add(self._visiting)
                 self._variable(value, option, f"option {name}.{option} of {label}", getter, context)
 
@@ -1369,16 +1370,18 @@ class _Walk:
                 self._if_read(name, add)
 
     def _imported(
-        self, function: FunctionType, statement: Import, code: Code, context: _Context
+        self, function: FunctionType, statement: Import, code: CodeAnalysis, context: _Context
     ) -> Iterator[str | None]:
         """Follow the uses of a name that a function imports, without running the import."""
-        uses = [use.behind(statement.path) for use in code.uses if use.name == statement.variable]
+        uses = [
+            use.with_prefix(statement.path) for use in code.uses if use.name == statement.variable
+        ]
         # Without a use here, other code uses the name, or the effects of the import.
         uses = uses or [Use(statement.variable, is_global=False, path=statement.path)]
         try:
             name = absolute_name(statement, function.__globals__)
             package = name.partition(".")[0]
-            is_own = is_users_package(package)
+            is_own = is_user_package(package)
         except (ImportError, ValueError):  # the function will find out
             return
         if _is_untracked(context, f"{name}.{statement.variable}", None):
@@ -1387,7 +1390,7 @@ class _Walk:
         if is_own and (unimported := first_unimported(name, statement)):
             self._guards.expect(partial(sys.modules.get, unimported), None)
             self._found.unimported.add(unimported)
-            if function is not self._called or all(statement is not own for own, _ in code.course):
+            if function is not self._called or all(statement is not own for own, _ in code.events):
                 self._found.delegated.add(unimported)
             self._found.importers.add(self._visiting)
             self._found.sources.update(source_files(unimported))  # for workers on other machines
@@ -1485,7 +1488,7 @@ class _Walk:
             if issubclass(type(value), type):
                 self._guards.expect(partial(known.get, use.name), known.get(use.name))
                 description = Description(self._labels, {})
-                description.any_class(value)
+                description.describe_any_class(value)
                 self._queue += [(*labeled, context) for labeled in description.definitions.items()]
             elif get_args(value):
                 self._global(known, use, context)
@@ -1646,7 +1649,7 @@ def _constant(value: Any) -> Callable[[], Any]:
 
 
 def _is_users_module(value: Any) -> bool:
-    return issubclass(type(value), ModuleType) and is_users(value)
+    return issubclass(type(value), ModuleType) and is_user_code(value)
 
 
 def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:

@@ -16,8 +16,8 @@ from types import FunctionType, MemberDescriptorType, NoneType, SimpleNamespace
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
-from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.hashing.columns import LEAVES, SCALARS, SLICE_CHARS
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
 from tiercluster.memoize.hashing.constants import CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity
@@ -88,7 +88,7 @@ class Selection:
     @property
     def is_light(self) -> bool:
         """Whether the values are only numbers, short strings and the like."""
-        are_leaves = LEAVES.issuperset(map(type, self.values))
+        are_leaves = PRIMITIVES.issuperset(map(type, self.values))
         return are_leaves and sum(map(length_hint, self.values)) <= SLICE_CHARS
 
     def content(self) -> tuple[Any, ...]:
@@ -121,7 +121,7 @@ class Selection:
             steps.append((kind, take, key))
             value = take(value, key, MISSING)
             if selector.is_variable:
-                is_object = type(value) not in _BUILT_IN and is_users(type(value))
+                is_object = type(value) not in _BUILT_IN and is_user_code(type(value))
                 self._trail = (id(value),) if is_object else (*self._trail, key)
         self.guards.expect(partial(_reached, getter, steps), value)
         if value is MISSING:  # each class has its own exception for that
@@ -140,7 +140,7 @@ class Selection:
     def _taker(self, kind: type, lookup: Lookup, key: Any) -> _Taker:
         if lookup is not Lookup.ATTRIBUTE:
             return _element if kind in (list, tuple) else dict.get
-        for base in filter(is_users, kind.__mro__):  # it may get a property of that name
+        for base in filter(is_user_code, kind.__mro__):  # it may get a property of that name
             self.guards.expect(partial(vars(base).get, key), vars(base).get(key))
         return getattr
 
@@ -183,7 +183,7 @@ def is_key(value: Any) -> bool:
 def has_identity(value: Any) -> bool:
     """Return whether code tells the value from a copy, although their fingerprints are equal."""
     kind: type = type(value)
-    return is_compared_by_identity(kind) and kind not in LEAVES and not issubclass(kind, Enum)
+    return is_compared_by_identity(kind) and kind not in PRIMITIVES and not issubclass(kind, Enum)
 
 
 def entry_of(route: Route) -> Route:
@@ -204,14 +204,14 @@ def spelled(route: Route) -> str:
 
 def _is_plain_class(kind: type) -> bool:
     has_plain_bases = all(
-        base in _PLAIN_BASES or package_of(base) in _PLAIN_PACKAGES or is_users(base)
+        base in _PLAIN_BASES or package_of(base) in _PLAIN_PACKAGES or is_user_code(base)
         for base in kind.__mro__
     )
     return has_plain_bases and not _user_defines(kind, _HOOKS) and not registered_shape(kind)
 
 
 def _user_defines(kind: type, names: Iterable[str]) -> bool:
-    return any(name in vars(base) and is_users(base) for base in kind.__mro__ for name in names)
+    return any(name in vars(base) and is_user_code(base) for base in kind.__mro__ for name in names)
 
 
 def _is_stored(value: Any, name: str) -> bool:

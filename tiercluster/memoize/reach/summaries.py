@@ -34,10 +34,11 @@ from typing import Any, Final
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.file_names import may_name_file
-from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_package, module_name
-from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
-from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
+from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
+from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
+from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
+from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.inputs.held_names import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
@@ -51,13 +52,13 @@ MAX_LEVELS: Final = 12  # of the containers, objects and closures that a summary
 MAX_SUMMARIES: Final = 50_000  # that a process remembers
 
 # The last is NetworkX's index of all its functions, which serves only to unpickle them.
-_CACHE = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|MEMO)|_registered_algorithms")
+_CACHE = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|LRU_CACHE_WRAPPER)|_registered_algorithms")
 _COUNTER = re.compile(r"(_\w+_)?_count(er)?")
 _BY_COMPUTED_NAME = frozenset(("getattr", "vars", "__dict__"))
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque, MappingProxyType)
 _PARTS_OF_CALLABLES = ("__module__", "__name__", "__self__", "__wrapped__", "registry")
 _RECORDS = ("Namespace", "SimpleNamespace", "ChainMap", "UserDict", "ConfigParser")
-_NUMBERS = LEAVES - {str}
+_NUMBERS = PRIMITIVES - {str}
 _IMPORT = dis.opmap["IMPORT_NAME"]
 
 Binding = tuple[dict[str, Any], str, Any]  # a module's globals, a name, and its value
@@ -115,7 +116,7 @@ class Summary:
 
     def _of(self, name: str, value: Any, levels: int) -> Any:
         """Describe a value, given the name of the nearest variable or attribute that holds it."""
-        if type(value) in LEAVES:
+        if type(value) in PRIMITIVES:
             if type(value) is not str or not may_name_file(value):
                 return value
             self.strings.add(value)
@@ -226,7 +227,7 @@ class Summary:
 
     def _attributes(self, value: Any, levels: int) -> Any:
         held = attributes(value)
-        in_dict = own_attribute(value, "__dict__", {})
+        in_dict = peek_attribute(value, "__dict__", {})
         self.guards.contents(in_dict.values())
         for slot in held.keys() - in_dict.keys():
             self.guards.attribute(value, slot)
@@ -276,7 +277,7 @@ class Summary:
         self.skipped.append((name, value))
         if not callable(value):
             return None
-        parts = [own_attribute(value, part) for part in _PARTS_OF_CALLABLES]
+        parts = [peek_attribute(value, part) for part in _PARTS_OF_CALLABLES]
         return [self._of(name, part, levels) for part in parts]
 
     def _function(self, function: FunctionType, levels: int) -> Any:
@@ -287,7 +288,7 @@ class Summary:
         if len(self.strings) > known_strings or _builds_paths(function, names):
             code = analyze(function.__code__)
             self.strings |= code.strings
-            self.words |= code.words
+            self.words |= code.names_read
         self._link(function.__globals__, names or {""})
         self.computes_imports |= not names.isdisjoint(("import_module", "__import__"))
         if "IPython" in sys.modules:  # whose ``%autoreload`` replaces code in place
@@ -314,7 +315,7 @@ class Summary:
         outline: list[Any] = [code.co_code, code.co_names]
         constants = list(code.co_consts)
         for constant in constants:  # it grows
-            if type(constant) in LEAVES:
+            if type(constant) in PRIMITIVES:
                 outline.append(constant)
                 if type(constant) is str and may_name_file(constant):
                     self.strings.add(constant)
@@ -432,7 +433,7 @@ def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
     """Return whether a class member is an instance counter, or derived data such as a hash."""
     if name == "__hash__":  # a generated one may hold a salt of this process
         return is_derived(kind, name, member)
-    is_plain = type(member) in LEAVES or type(member) in _COLLECTIONS
+    is_plain = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
     if name.startswith("_") and is_plain:
         return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER.fullmatch(name))
     return not is_plain and issubclass(type(member), dict) and _is_immutable(kind)
@@ -445,7 +446,7 @@ def _is_immutable(kind: type) -> bool:
 
 @lru_cache(MAX_MODULES)
 def _is_users_package(name: str, *search_path: str) -> bool:
-    return is_users_package(name)
+    return is_user_package(name)
 
 
 def _modules_in(code: CodeType) -> Iterator[str]:

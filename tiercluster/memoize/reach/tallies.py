@@ -17,10 +17,11 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
-from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import RECORDERS
-from tiercluster.memoize.hashing.columns import LEAVES
-from tiercluster.memoize.hashing.fingerprints import is_inert, own_attribute
+from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import MAX_CLASSES, attributes, native_base
 
 from .uses import may_change, static_attribute
@@ -38,7 +39,7 @@ def tallies_of(value: Any, use: Use) -> set[str]:
     """
     kind: type = type(value)
     methods = methods_called_by(use)
-    if not methods or native_base(kind) is not object or not is_users(kind):
+    if not methods or native_base(kind) is not object or not is_user_code(kind):
         return set()
     if hasattr(kind, "__cache_key__"):
         return set()
@@ -87,7 +88,7 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
 
 def _is_plain(value: Any) -> bool:
     kind: type = type(value)
-    return kind in LEAVES or kind in CONTAINERS or is_inert(kind)
+    return kind in PRIMITIVES or kind in CONTAINERS or is_inert(kind)
 
 
 def _is_harmless(use: Use, method: FunctionType) -> bool:
@@ -105,7 +106,7 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
     kind: type = type(value)
     if _is_plain(value):
         return is_inert(kind) or not may_change(value, use)
-    home = value.__name__ if kind is ModuleType else own_attribute(value, "__module__")
+    home = value.__name__ if kind is ModuleType else peek_attribute(value, "__module__")
     return home in _HARMLESS_MODULES
 
 

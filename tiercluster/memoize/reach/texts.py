@@ -16,9 +16,8 @@ from typing import Any, get_args
 
 from tiercluster.memoize.code.bytecode import Import, Use, analyze
 from tiercluster.memoize.code.libraries import locations_of
-from tiercluster.memoize.code.origins import globals_in, is_users, is_users_package, module_name
-from tiercluster.memoize.hashing.fingerprints import own_attribute
-from tiercluster.memoize.hashing.states import is_proxy
+from tiercluster.memoize.code.origins import globals_in, is_user_code, is_user_package, module_name
+from tiercluster.memoize.hashing.states import is_proxy, peek_attribute
 from tiercluster.platforms.paths import os_path
 
 from .variables import closure_of
@@ -94,15 +93,15 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
 
 
 def _name_of(value: Any) -> str:
-    if type(value) in (ModuleType, FunctionType) and is_users(value):
+    if type(value) in (ModuleType, FunctionType) and is_user_code(value):
         return ""
     if known := globals_in(value):
         return module_name(known)
     if not callable(value) or is_proxy(type(value)):
         return ""
-    name = str(own_attribute(value, "__name__"))
+    name = str(peek_attribute(value, "__name__"))
     homes = (home for home in GENERATORS if globals_in(sys.modules.get(home)).get(name) is value)
-    module = None if type(value) is MethodType else own_attribute(value, "__module__")
+    module = None if type(value) is MethodType else peek_attribute(value, "__module__")
     return f"{next(homes, module)}.{name}"
 
 
@@ -160,7 +159,7 @@ def imports_in(texts: Iterable[str]) -> Iterator[Import]:
         parts = re.split("[.:]", text)
         with suppress(ImportError, ValueError, OSError):
             if parts[0] not in is_own:
-                is_own[parts[0]] = is_users_package(parts[0])
+                is_own[parts[0]] = is_user_package(parts[0])
             if is_own[parts[0]] and (found := _definition_at(parts)):
                 yield found
 

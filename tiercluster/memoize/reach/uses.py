@@ -11,8 +11,8 @@ from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Code, Use
-from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users
+from tiercluster.memoize.code.bytecode import ITEM, Access, CodeAnalysis, Use
+from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.fingerprints import StandsFor
@@ -51,7 +51,7 @@ def leads_to_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
     found: Any = globals_in(module).get(path[0])
     if callable(found) and module not in (os, os.path):  # each miss replaces functions of these
         guards.expect(partial(globals_in(module).get, path[0]), found)
-    if issubclass(type(found), FunctionType | type) and is_users(found):
+    if issubclass(type(found), FunctionType | type) and is_user_code(found):
         return True
     if derives_from(type(found), "unittest.mock:NonCallableMock"):
         return True
@@ -63,7 +63,7 @@ def leads_to_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
 def settings_of(module: Any) -> tuple[str, ...]:
     """Return a library's variables that choose a service or account, like ``openai.base_url``."""
     known = globals_in(module)
-    if not known or is_users(module) or known.get("__name__") in sys.stdlib_module_names:
+    if not known or is_user_code(module) or known.get("__name__") in sys.stdlib_module_names:
         return ()
     return _settings_among(tuple(known))
 
@@ -85,14 +85,14 @@ def is_import(value: Any, use: Use) -> bool:
     """Return whether a use gets a module by a computed name, as `import_module` does."""
     if type(value) in (ModuleType, FunctionType):
         names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
-        return not _LOADERS.isdisjoint(names) and not is_users(value)
+        return not _LOADERS.isdisjoint(names) and not is_user_code(value)
     return value is MISSING and use.name == "__import__"
 
 
-def reads_frames(code: Code) -> bool:
+def reads_frames(code: CodeAnalysis) -> bool:
     """Return whether code can get to variables that only other functions name."""
     evaluates = any(use.is_global and use.name in _EVALUATORS for use in code.uses)
-    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.words)
+    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.names_read)
 
 
 def static_attribute(value: Any, path: Sequence[str]) -> Any:
@@ -117,7 +117,7 @@ def handed_on(value: Any, use: Use) -> Iterator[str]:
             yield _WORKER_CONTEXT
 
 
-def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]:
+def written_parts(code: CodeAnalysis, closure: Mapping[str, Any]) -> dict[str, set[str]]:
     """Return the attributes that a library's function changes, by the name of their variable.
 
     `ITEM` stands for an item, and "" for the variable itself.
@@ -162,7 +162,9 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     kind = type(value)
     if not use.path:  # it is called or passed on; a model or a frame is often changed that way
-        is_stateful = not (module_of(kind) in ("builtins", "types", "argparse") or is_users(kind))
+        is_stateful = not (
+            module_of(kind) in ("builtins", "types", "argparse") or is_user_code(kind)
+        )
         return (is_stateful or callable(value)) and not issubclass(kind, FunctionType | type)
     if use.path[-1] in (ITEM, *_READERS) and kind in CONTAINERS:
         return False

@@ -29,25 +29,31 @@ from typing import Any, Final, NamedTuple
 from weakref import ref
 
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import globals_in, is_users, module_name, portable
+from tiercluster.memoize.code.origins import globals_in, is_user_code, module_name, portable_path
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
-from tiercluster.memoize.hashing.columns import LEAVES, MIN_ROWS, plain_memory
+from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
 from tiercluster.memoize.hashing.constants import CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
     Holder,
-    Labels,
     Scope,
     StandsFor,
     TooLarge,
     is_inert,
-    own_attribute,
 )
-from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hashing.states import (
+    State,
+    has_base,
+    is_proxy,
+    is_record,
+    is_standard,
+    peek_attribute,
+)
 from tiercluster.platforms.paths import slashed, spellings_of
 from tiercluster.values.classes import module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
@@ -64,7 +70,7 @@ _SIGNALS = (
     r"|threading\.Event|tiercluster\.contrib\..*"
 )
 # Native classes with no state that can change, apart from the objects that they refer to.
-_FIXED = LEAVES | {
+_FIXED = PRIMITIVES | {
     *(object, SimpleNamespace, tuple, frozenset, range, slice, timezone, re.Pattern),
     *(partial, MethodType, BuiltinFunctionType),
 }
@@ -90,7 +96,7 @@ def home_of(value: Any) -> Global | None:
     """Return the variable that a function or class was defined as, if that still holds it."""
     if not callable(value) or issubclass(type(value), StandsFor):
         return None
-    if type(value) is FunctionType and is_users(value):
+    if type(value) is FunctionType and is_user_code(value):
         written_in = module_name(value.__globals__).partition(".")[0]
         if written_in != package_of(value):  # `functools.wraps` has given a patch another's name
             return None
@@ -98,7 +104,7 @@ def home_of(value: Any) -> Global | None:
         module = module_of(value)
         name = value.__qualname__
     else:  # what a decorator has made of a function
-        held = own_attribute(value, "__dict__", {})
+        held = peek_attribute(value, "__dict__", {})
         module = held.get("__module__")
         name = held.get("__name__")
     known = globals_in(sys.modules.get(module)) if type(module) is str else {}
@@ -217,7 +223,7 @@ class Reading(Description):
         self._large = large
         self.scope = scope
         self._credentials = secrets.of_environment()
-        self._leaves = LEAVES - {str} if checkout else LEAVES
+        self._primitive_types = PRIMITIVES - {str} if checkout else PRIMITIVES
         self._begin()
 
     def _begin(self) -> None:
@@ -230,13 +236,13 @@ class Reading(Description):
             found = super().fingerprint(self._masked(value))
         except TypeError as error:  # it is too large
             self._begin()
-            if not self._leaves_out(error):
+            if not self._tolerate_error(error):
                 raise
             self.definitions.clear()
             self.paths.clear()
-            digest = digest_of(["unseen", self.any_class(type(value))])
+            digest = digest_of(["unseen", self.describe_any_class(type(value))])
             return Fingerprint(digest, digest)
-        if found.refusal and not self._leaves_out(TypeError(found.refusal)):
+        if found.refusal and not self._tolerate_error(TypeError(found.refusal)):
             raise TypeError(found.refusal)
         self.is_volatile |= bool(found.entries)
         return found._replace(refusal="")
@@ -244,7 +250,7 @@ class Reading(Description):
     def _walk(self, value: Any) -> bytes:
         self._begin()
         kind: type = type(value)
-        self._is_of_library = callable(value) and not (is_users(kind) or is_standard(kind))
+        self._is_of_library = callable(value) and not (is_user_code(kind) or is_standard(kind))
         digest = super()._walk(value)
         self._check_size()
         return digest
@@ -259,49 +265,49 @@ class Reading(Description):
         if is_large and self.unseen and self._is_of_library and not self.has_tensors:
             raise TooLarge(self.unseen)
 
-    def of(self, value: Any, levels: int) -> Any:
+    def describe(self, value: Any, levels: int) -> Any:
         if type(value) is str and not (id(value) in CONSTANTS and self.trusts_constants):
             return self._portable(value)
-        return super().of(value, levels)
+        return super().describe(value, levels)
 
-    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+    def _describe_items(self, items: Collection[Any], levels: int) -> list[Any]:
         if self._credentials and len(items) < MIN_ROWS:
             items = list(map(self._masked, items))
-        return super()._each(items, levels)
+        return super()._describe_items(items, levels)
 
     def _masked(self, value: Any) -> Any:
         if self._credentials and type(value) is str:
             return secrets.masked(value, self._credentials, self.secrets)
         return value
 
-    def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
+    def _mask_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
         """Return the attributes with credentials masked, except inside nested dicts.
 
         Checks for later changes need the original dicts, so `_each` masks their contents instead.
         """
         return {name: self._masked(value) for name, value in held.items()}
 
-    def _settings(self, client: Any) -> Settings:
-        settings = super()._settings(client)
+    def _read_client_settings(self, client: Any) -> Settings:
+        settings = super()._read_client_settings(client)
         self.guards.expect(settings.is_current, value=True)
         return settings
 
-    def _constant(self, value: Any, constant: Constant) -> list[Any]:
+    def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self.guards.expect(partial(CONSTANTS.get, id(value)), constant)
         self.is_volatile |= bool(constant.variables)
         self.has_constant = True
-        return super()._constant(value, constant)
+        return super()._describe_constant(value, constant)
 
     def _portable(self, text: str) -> str:
-        if (name := portable(text, self._checkout)) is text:
+        if (name := portable_path(text, self._checkout)) is text:
             return text
         self.paths.append(slashed(text))  # it was built from ``__file__``
         return f"\0in the checkout{name}"
 
-    def _described(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, levels: int) -> Any:
         if type(value) in CONTAINERS and not self.is_volatile:
             self._guard_container(value)
-        return super()._described(value, levels)
+        return super()._describe_by_type(value, levels)
 
     def _digest_of_leaves(self, leaves: list[Any], kinds: set[type]) -> bytes:
         if self._checkout and str in kinds:
@@ -310,7 +316,7 @@ class Reading(Description):
                 leaves = [self._portable(leaf) if type(leaf) is str else leaf for leaf in leaves]
         return super()._digest_of_leaves(leaves, kinds)
 
-    def _takes_as_plain(self, rows: list[Any], containers: list[Any]) -> bool:
+    def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         starts = (text.encode(errors="surrogatepass") for text in spellings_of(self._checkout[:-1]))
         if self._checkout and any(map(plain_memory(rows).__contains__, starts)):
             return False
@@ -336,8 +342,8 @@ class Reading(Description):
         elif is_record(kind) and not all(map(self._guard_attributes, group)):
             self._note_unguarded()
 
-    def _leaves_out(self, error: Exception) -> bool:
-        if super()._leaves_out(error):
+    def _tolerate_error(self, error: Exception) -> bool:
+        if super()._tolerate_error(error):
             return True
         self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
         return not self._is_strict
@@ -352,10 +358,10 @@ class Reading(Description):
         """
         return self._context.holder is not Holder.LIBRARY
 
-    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+    def _defer_cache(self, name: str, role: Role, value: Any) -> None:
         if type(value) in CONTAINERS:
             self._guard_container(value)
-        super()._put_aside(name, role, value)
+        super()._defer_cache(name, role, value)
 
     def _guard_container(self, container: Any) -> None:
         self.guards.contents(container)
@@ -366,22 +372,22 @@ class Reading(Description):
         if isinstance(container, defaultdict):
             self.guards.attribute(container, "default_factory")
 
-    def _code(self, value: Any, levels: int) -> list[Any] | None:
+    def _describe_code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe code. A large package's function is described by name, without decorators."""
         home = home_of(value) if self._large and not issubclass(type(value), type) else None
         if home and home.package in self._large:
-            return ["function", self._defined(value, f"function {home.qualified}")]
-        return super()._code(value, levels)
+            return ["function", self._add_definition(value, f"function {home.qualified}")]
+        return super()._describe_code(value, levels)
 
-    def _listed_class(self, value: Any) -> type | None:
+    def _find_hash_by_class(self, value: Any) -> type | None:
         """Return the matching class in ``hash_by``, but None for code, which no rule may hide.
 
         A rule for all callables is meant for arguments.
         """
         is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
-        return None if is_code else super()._listed_class(value)
+        return None if is_code else super()._find_hash_by_class(value)
 
-    def _table(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_table(self, name: str, value: Any, levels: int) -> Any:
         if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_frozen(value):
             layout = value.shape, value.dtype
             self.guards.expect(
@@ -389,28 +395,28 @@ class Reading(Description):
             )
         elif not name.startswith("pyarrow.") or value.nbytes < MIN_TRUSTED_BYTES:
             self.is_volatile = True
-        return super()._table(name, value, levels)
+        return super()._describe_table(name, value, levels)
 
-    def _identity(self, kind: type) -> list[str | None]:
+    def _class_identity(self, kind: type) -> list[str | None]:
         return []
 
-    def _object(self, value: Any, levels: int) -> Any:
+    def _describe_object(self, value: Any, levels: int) -> Any:
         kind: Any = type(value)
         is_client = issubclass(kind, StandsFor) and not self._is_strict
-        if is_client or (self._context.owner is None and _is_inert(value)):
-            return ["inert", is_users(kind) and self.any_class(kind)]
+        if is_client or (self._context.possible_handle is None and _is_inert(value)):
+            return ["inert", is_user_code(kind) and self.describe_any_class(kind)]
         if name := "os.environ" if value is os.environ else self._singleton_name(value):
             return ["imported", name]
-        is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
+        is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
         is_guarded = is_guarded or self.is_volatile or self._guard_attributes(value)
-        described = super()._object(value, levels)
+        described = super()._describe_object(value, levels)
         if described[0] != "number" and (not is_guarded or is_proxy(kind)):
             self._note_unguarded()
         return described
 
-    def _state(self, value: Any) -> State:
+    def _read_state(self, value: Any) -> State:
         self._check_size()
-        state = super()._state(value)
+        state = super()._read_state(value)
         if not state.is_direct:
             self._note_unguarded()
         return state
@@ -419,10 +425,10 @@ class Reading(Description):
         """Mark the value for rehashing at each call, except within a decorator's fixed options."""
         self.is_volatile |= self._context.holder is not Holder.WRAPPER
 
-    def _sentinel(self, value: Any) -> State:
+    def _sentinel_state(self, value: Any) -> State:
         if self._is_strict and type(value) is object:
-            return super()._sentinel(value)
-        return State({}, (self._labels.of(value, type(value).__name__),), is_direct=True)
+            return super()._sentinel_state(value)
+        return State({}, (self._labels.label_for(value, type(value).__name__),), is_direct=True)
 
     def _guard_attributes(self, value: Any) -> bool:
         """Register checks that detect a change of an object's class or attributes.

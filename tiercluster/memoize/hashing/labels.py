@@ -1,0 +1,60 @@
+"""Unique names."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+
+class Labels:
+    """Gives each object a unique label: its name, numbered if another object has that name.
+
+    Attributes:
+        modules: The modules of the objects that are hashed by name alone, such as library
+            functions.
+    """
+
+    def __init__(self) -> None:
+        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # the reference pins the id
+        self._counts: dict[str, int] = {}
+        self.modules: set[str] = set()
+
+    def label_for(self, thing: object, name: str) -> str:
+        if (id(thing), name) not in self._labels:
+            count = self._counts[name] = self._counts.get(name, 0) + 1
+            self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
+        return self._labels[id(thing), name][0]
+
+    @staticmethod
+    def name_in(label: str) -> str:
+        return label.partition(" #")[0]
+
+    def copy(self) -> Labels:
+        other = Labels()
+        other._labels = self._labels.copy()
+        other._counts = self._counts.copy()
+        return other
+
+    def text_to_hash(self, label: str) -> str:
+        """Return the text that represents a label in a fingerprint."""
+        return label
+
+
+class MergingLabels(Labels):
+    """Labels that hash all functions or variables of one name alike, except ``distinct`` names.
+
+    Classes and sentinels keep their numbers, since code tells them apart by identity.
+    """
+
+    def __init__(self, distinct: Collection[str]) -> None:
+        super().__init__()
+        self._distinct = distinct
+        self._names = dict[str, str]()
+
+    def label_for(self, thing: object, name: str) -> str:
+        label = super().label_for(thing, name)
+        if name not in self._distinct and not issubclass(type(thing), type):
+            self._names[label] = name
+        return label
+
+    def text_to_hash(self, label: str) -> str:
+        return self._names.get(label, label)
