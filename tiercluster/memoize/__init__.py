@@ -25,6 +25,7 @@ Each folder imports only those below it, and lists its modules in its own docstr
     hashing/   hashes of values
     catalog/   records and counters, for listings and explanations
     code/      facts about bytecode and modules
+    symbols    the names of the things in a key
     bugs, caveats, switches: falling back to the plain function, warning, and turning caching off
 
 The objects that the decorator returns are in `client/functions.py`.

@@ -50,6 +50,7 @@ class Symbol(str):
 
     kind: SymbolKind
     name: str
+    _unnumbered: Symbol | None = None
 
     def __new__(cls, kind: SymbolKind, name: str) -> Symbol:
         symbol = str.__new__(cls, kind._value_ + name)  # `value` is a slow property
@@ -65,21 +66,10 @@ class Symbol(str):
 
     def numbered(self, number: int) -> Symbol:
         """Return the symbol for a further object of the same name, such as "class a.Point #2"."""
-        return _NumberedSymbol(self, number)
-
-    def without_number(self) -> Symbol:
-        """Return the symbol on which `numbered` was called, or else this symbol."""
-        return self
-
-
-class _NumberedSymbol(Symbol):
-    _original: Symbol
-
-    def __new__(cls, original: Symbol, number: int) -> _NumberedSymbol:
-        symbol = super().__new__(cls, original.kind, f"{original.name} #{number}")
-        assert isinstance(symbol, _NumberedSymbol)
-        symbol._original = original
+        symbol = Symbol(self.kind, f"{self.name} #{number}")
+        symbol._unnumbered = self
         return symbol
 
     def without_number(self) -> Symbol:
-        return self._original
+        """Return the symbol on which `numbered` was called, or else this symbol."""
+        return self._unnumbered or self

@@ -29,6 +29,7 @@ from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import ResultCodec
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
@@ -251,7 +252,7 @@ class Explainer:
             changed = yield from self._fewest_changes(call, entries.values())
             return changed or _outputs_of(entries.values())  # which the run has just restored
         changed = yield from self._differences(call, records)
-        return [label for label in changed if not label.startswith("argument ")]
+        return [label for label in changed if Symbol.parse(label).kind is not SymbolKind.ARGUMENT]
 
     def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
         """Build an `Explanation` for this function."""
@@ -303,7 +304,7 @@ def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
     changed = _changed(record.inputs, now)
     if python_of(record.version) == python:
         return changed
-    return [label for label in changed if not label.startswith("code of ")]
+    return [label for label in changed if Symbol.parse(label).kind is not SymbolKind.CODE]
 
 
 def _changed(then: Digests, now: Digests) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from weakref import ref
 
 from tiercluster.common.threads import fork_lock
+from tiercluster.memoize.symbols import Symbol
 
 MAX_HELD: Final = 1024  # values without weak references; an older one is checked like any other
 
@@ -32,7 +33,7 @@ class Constant:
     """
 
     digest: bytes
-    definitions: Sequence[tuple[str, ref[Any]]]
+    definitions: Sequence[tuple[Symbol, ref[Any]]]
     kinds: Collection[type]
     variables: Sequence[str]
     paths: Sequence[str]

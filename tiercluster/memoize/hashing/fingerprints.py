@@ -56,6 +56,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES, slashed
 from tiercluster.values.classes import (
     ALIAS,
@@ -263,7 +264,7 @@ class Description:
         paths: The file paths in the values.
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
-        includes_class_code: The code of the classes will be added, so their names need not be unique.  # noqa: E501
+        includes_class_code: The classes' code will be added, so their names need not be unique.
         trusts_constants: A value in `constants` is described as it was when it was declared.
         has_store: The values hold a client of a data store, whose data is in no fingerprint.
         scope: The cached function that the fingerprints are for.
@@ -284,7 +285,7 @@ class Description:
         self._labels = labels
         self._hash_by = hash_by
         self._checkout = checkout
-        self.definitions: dict[str, Any] = {}
+        self.definitions: dict[Symbol, Any] = {}
         self.paths: list[str] = []
         self.secrets: dict[str, str] = {}
         self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
@@ -840,15 +841,20 @@ class Description:
             return ["class", *self._class(value)]
         if issubclass(kind, ModuleType):
             self._note_module(module := module_name(globals_in(value)))
-            name = f"module {module}"
-            return ["module", self._add_definition(value, name) if is_user_code(value) else name]
+            symbol = Symbol(SymbolKind.MODULE, module)
+            if is_user_code(value):
+                return ["module", self._add_definition(value, symbol)]
+            return ["module", str(symbol)]
         if kind is CodeType:
             return ["code", analyze(value).digest]
         if not callable(value) or _is_disguised(kind):
             return None
         if issubclass(kind, StandsFor):
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
-            return ["cached", self._add_definition(value, f"the options of {name}")]
+            return [
+                "cached",
+                self._add_definition(value, Symbol(SymbolKind.DECORATOR_OPTIONS, name)),
+            ]
         if kind in _DESCRIPTORS:
             return ["method", self._class(value.__objclass__), value.__name__]
         if imported := _imported_name(unpatched(value)):
@@ -870,7 +876,8 @@ class Description:
         kind: type = type(value)
         self._note_module(package_of(kind))
         if kind is LRU_CACHE_WRAPPER:
-            self._add_definition(value, f"the memo of {getattr(value, '__name__', 'a function')}")
+            name = str(getattr(value, "__name__", "a function"))
+            self._add_definition(value, Symbol(SymbolKind.MEMOIZED_HELPER, name))
         inside = self._describe_items(
             (wrapped, peek_attribute(value, "_self_wrapper")), levels
         )  # of wrapt
@@ -883,7 +890,7 @@ class Description:
         options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
         return ["wrapper", kind.__name__, inside, options]
 
-    def _add_definition(self, definition: Any, name: str) -> str:
+    def _add_definition(self, definition: Any, name: Symbol) -> str:
         label = self._labels.label_for(definition, name)
         self.definitions[label] = definition
         return self._labels.text_to_hash(label)
@@ -907,7 +914,7 @@ class Description:
         if is_module(kind):
             self.has_tensors = True
         # Not ``__qualname__``, which the copy in a worker has lost.
-        name = f"class {module_of(kind)}.{kind.__name__}"
+        name = Symbol(SymbolKind.CLASS, f"{module_of(kind)}.{kind.__name__}")
         if is_user_code(kind):
             note_copy(kind)  # the result may contain any class that the call reaches
             return [self._add_definition(kind, name)]
@@ -917,7 +924,7 @@ class Description:
                 self._add_definition(kind, name)
             ]  # the standard library has made it for the user
         self._note_module(package_of(kind))
-        return [name, kind.__qualname__]
+        return [str(name), kind.__qualname__]
 
     def _describe_object(self, value: Any, levels: int) -> Any:
         kind: Any = type(value)
@@ -1142,10 +1149,12 @@ def _is_of_package(kind: type, package: str) -> bool:
 # --- functions ----------------------------------------------------------------------------------
 
 
-def _function_name(function: FunctionType) -> str:
+def _function_name(function: FunctionType) -> Symbol:
     code = function.__code__
-    name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
-    return f"{name} {analyze(code).digest.hex()[:8]}" if code.co_name == "<lambda>" else name
+    name = f"{module_name(function.__globals__)}.{code.co_qualname}"
+    if code.co_name == "<lambda>":
+        name += f" {analyze(code).digest.hex()[:8]}"
+    return Symbol(SymbolKind.FUNCTION, name)
 
 
 def _is_callback(function: FunctionType) -> bool:

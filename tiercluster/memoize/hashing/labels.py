@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from tiercluster.memoize.symbols import Symbol
+
 
 class Labels:
     """Gives each object a unique label: its name, numbered if another object has that name.
@@ -14,19 +16,15 @@ class Labels:
     """
 
     def __init__(self) -> None:
-        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # the reference pins the id
-        self._counts: dict[str, int] = {}
+        self._labels: dict[tuple[int, Symbol], tuple[Symbol, object]] = {}  # the object pins its id
+        self._counts: dict[Symbol, int] = {}
         self.modules: set[str] = set()
 
-    def label_for(self, thing: object, name: str) -> str:
+    def label_for(self, thing: object, name: Symbol) -> Symbol:
         if (id(thing), name) not in self._labels:
             count = self._counts[name] = self._counts.get(name, 0) + 1
-            self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
+            self._labels[id(thing), name] = name if count == 1 else name.numbered(count), thing
         return self._labels[id(thing), name][0]
-
-    @staticmethod
-    def name_in(label: str) -> str:
-        return label.partition(" #")[0]
 
     def copy(self) -> Labels:
         other = Labels()
@@ -34,9 +32,9 @@ class Labels:
         other._counts = self._counts.copy()
         return other
 
-    def text_to_hash(self, label: str) -> str:
+    def text_to_hash(self, label: Symbol) -> str:
         """Return the text that represents a label in a fingerprint."""
-        return label
+        return str(label)
 
 
 class MergingLabels(Labels):
@@ -48,13 +46,13 @@ class MergingLabels(Labels):
     def __init__(self, distinct: Collection[str]) -> None:
         super().__init__()
         self._distinct = distinct
-        self._names = dict[str, str]()
+        self._names = dict[Symbol, Symbol]()
 
-    def label_for(self, thing: object, name: str) -> str:
+    def label_for(self, thing: object, name: Symbol) -> Symbol:
         label = super().label_for(thing, name)
         if name not in self._distinct and not issubclass(type(thing), type):
             self._names[label] = name
         return label
 
-    def text_to_hash(self, label: str) -> str:
-        return self._names.get(label, label)
+    def text_to_hash(self, label: Symbol) -> str:
+        return str(self._names.get(label, label))

@@ -16,6 +16,7 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.libraries import distribution_version, library_version
 from tiercluster.memoize.code.origins import VARIADIC, is_user_code, signature_of
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
@@ -52,7 +53,7 @@ class Outside:
         self.code: list[Any] = []
         self._paths: list[str] = []
         self._urls: list[str] = []
-        self._probes: list[tuple[str, Callable[..., Any], Sequence[str]]] = []
+        self._probes: list[tuple[Symbol, Callable[..., Any], Sequence[str]]] = []
         for dependency in dependencies:
             if isinstance(dependency, str):
                 self._add_text(dependency)
@@ -74,11 +75,12 @@ class Outside:
     def _add_text(self, text: str) -> None:
         match text.partition(":"):
             case "env", ":", name:
-                self._probes.append((f"environment variable {name}", partial(os.getenv, name), ()))
+                symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
+                self._probes.append((symbol, partial(os.getenv, name), ()))
             case "package", ":", name:
                 if not (version := distribution_version(name)):
                     raise ValueError(f"depends_on names {name!r}, which pip has not installed")
-                self._probes.append((f"package {name}", lambda: version, ()))
+                self._probes.append((Symbol(SymbolKind.PACKAGE_VERSION, name), lambda: version, ()))
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
@@ -93,7 +95,7 @@ class Outside:
         name = module.partition(".")[0]
         if name not in sys.stdlib_module_names:
             version = str(library_version(name))
-            self._probes.append((f"package {name}", lambda: version, ()))
+            self._probes.append((Symbol(SymbolKind.PACKAGE_VERSION, name), lambda: version, ()))
 
     def _add_function(self, function: Callable[..., Any], parameters: Collection[str]) -> None:
         listed = signature_of(function, follow_wrapped=True).parameters.values()
@@ -105,11 +107,11 @@ class Outside:
             raise ValueError(f"a lambda in depends_on takes {unknown[0]!r}, which is no argument")
         if not unknown:
             names = [parameter.name for parameter in own if parameter.name in parameters]
-            self._probes.append((f"result of {name}()", function, names))
+            self._probes.append((Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()"), function, names))
         if own and name != "<lambda>":  # the cached function may call it with other arguments
             self.code.append(function)
 
-    def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[str, Any]]:
+    def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[Symbol, Any]]:
         """Yield the label and current value of each environment variable, package and function.
 
         Args:
@@ -126,14 +128,14 @@ class Outside:
             matches = [] if os_path.exists(path) else glob.glob(path, recursive=True)
             yield from sorted(map(slashed, matches or [path]))
 
-    def validators(self) -> Iterator[tuple[str, str]]:
+    def validators(self) -> Iterator[tuple[Symbol, str]]:
         """Yield the label of each URL with its ETag or Last-Modified header. This blocks.
 
         Raises:
             NoValidator: A server cannot be reached, or sends neither header.
         """
         for url in self._urls:
-            label = f"URL {_URL_SECRETS.sub('', url)}"
+            label = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
             yield label, _validator(url, label)
 
 

@@ -548,7 +548,7 @@ class DefaultKeys:
                 if not os_path.exists(path):
                     self._caveats.add(Caveat(_NO_FILE, path, "Check that path in depends_on="))
             for label, validator in outside.validators():
-                inputs[labels.label_for(object(), label)] = digest_of(validator)
+                inputs[str(labels.label_for(object(), label))] = digest_of(validator)
         for path, with_directories in paths.items():
             held = files.contents(path, with_directories=with_directories)
             below = sorted((name[len(path) :], digest) for name, digest in held.items())
@@ -921,7 +921,7 @@ class DefaultKeys:
             for label, value in outside.values(arguments):
                 description = Description(labels, self._tracking.hash_by, self._checkout)
                 try:
-                    found[labels.label_for(object(), label)] = description.digest(value)
+                    found[str(labels.label_for(object(), label))] = description.digest(value)
                 except TypeError as error:
                     raise NoKey(self._name, f"the {label} has no key", f" ({error})") from error
                 call.paths = [*call.paths, *description.paths]

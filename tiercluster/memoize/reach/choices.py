@@ -70,7 +70,7 @@ class Choices:
         for label, part in parts:
             if part and label in code.choices:
                 reaches.append(part)
-                for name, symbol in part.symbols.items():  # two variables may have one name
+                for name, symbol in part.counted.items():  # two variables may have one name
                     inputs[name] = digest_of([inputs[name], symbol]) if name in inputs else symbol
         return Chosen(reaches, inputs)
 

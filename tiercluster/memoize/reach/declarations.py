@@ -66,7 +66,7 @@ class _Declaration(Rereading):
         return Constant(
             digest=digest,
             definitions=[
-                (Labels.name_in(label), ref(definition))
+                (label.without_number(), ref(definition))
                 for label, definition in self.definitions.items()
             ],
             kinds=WeakSet(self._kinds),

@@ -391,7 +391,7 @@ def fingerprint(value: Any) -> str:
     description.trusts_constants = False
     digest = description.digest(value)
     reaches = [
-        (label, reach_of(definition, Tracking(), "", is_argument=True).digest)
+        (str(label), reach_of(definition, Tracking(), "", is_argument=True).digest)
         for label, definition in description.definitions.items()
         if not isinstance(definition, type | ModuleType)
     ]
@@ -669,7 +669,7 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
         return _derive(origin._replace(large=error.large, spent=walk.budget.total), reverted)
     reach.work = walk.budget.total
     merged = _merged_symbols(origin, reverted) if len(walk.scripts) > 1 else None
-    reach.counted = merged or reach.symbols
+    reach.counted = merged or {str(label): digest for label, digest in reach.symbols.items()}
     reach.digest = digest_of(sorted(reach.counted.items()))
     return reach
 
@@ -974,7 +974,8 @@ class _Walk:
 
     def _label(self, owner: object, label: str, context: _Context) -> str:
         number = self._rules_number(context)
-        return self._labels.label_for(owner, f"{label} (hash_by #{number})" if number else label)
+        label = f"{label} (hash_by #{number})" if number else label
+        return self._labels.label_for(owner, Symbol(SymbolKind.OTHER, label))
 
     def _read(
         self,

@@ -54,6 +54,7 @@ from tiercluster.memoize.hashing.states import (
     is_standard,
     peek_attribute,
 )
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
 from tiercluster.values.classes import module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
@@ -376,7 +377,10 @@ class Reading(Description):
         """Describe code. A large package's function is described by name, without decorators."""
         home = home_of(value) if self._large and not issubclass(type(value), type) else None
         if home and home.package in self._large:
-            return ["function", self._add_definition(value, f"function {home.qualified}")]
+            return [
+                "function",
+                self._add_definition(value, Symbol(SymbolKind.FUNCTION, home.qualified)),
+            ]
         return super()._describe_code(value, levels)
 
     def _find_hash_by_class(self, value: Any) -> type | None:
@@ -428,7 +432,8 @@ class Reading(Description):
     def _sentinel_state(self, value: Any) -> State:
         if self._is_strict and type(value) is object:
             return super()._sentinel_state(value)
-        return State({}, (self._labels.label_for(value, type(value).__name__),), is_direct=True)
+        symbol = self._labels.label_for(value, Symbol(SymbolKind.OTHER, type(value).__name__))
+        return State({}, (str(symbol),), is_direct=True)
 
     def _guard_attributes(self, value: Any) -> bool:
         """Register checks that detect a change of an object's class or attributes.
