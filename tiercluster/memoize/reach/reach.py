@@ -64,6 +64,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.held_names import held_strings, strings_in
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.allowed import is_special
 from tiercluster.values.classes import SCRIPT, attributes, module_of, named_classes, package_of

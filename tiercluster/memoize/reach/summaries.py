@@ -52,7 +52,7 @@ MAX_LEVELS: Final = 12  # of the containers, objects and closures that a summary
 MAX_SUMMARIES: Final = 50_000  # that a process remembers
 
 # The last is NetworkX's index of all its functions, which serves only to unpickle them.
-_CACHE = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|LRU_CACHE_WRAPPER)|_registered_algorithms")
+_CACHE = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|MEMO)|_registered_algorithms")
 _COUNTER = re.compile(r"(_\w+_)?_count(er)?")
 _BY_COMPUTED_NAME = frozenset(("getattr", "vars", "__dict__"))
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque, MappingProxyType)
