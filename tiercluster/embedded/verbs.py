@@ -29,8 +29,8 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.keys import variant_keys
 from tiercluster.values.limits import CLAIM_S
+from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
     ENCODING,
     ENVELOPE,

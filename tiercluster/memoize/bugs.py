@@ -38,7 +38,7 @@ class FunctionFailed(Exception):
     """
 
 
-def unshielded(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def call_user_code(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a function whose errors are meant for the user, such as the one in ``key=``."""
     return function(*args, **kwargs)
 
@@ -46,12 +46,12 @@ def unshielded(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
 def is_bug(error: Exception) -> bool:
     """Return whether an exception comes from a bug in this library.
 
-    Documented errors do not, and neither do those raised within `unshielded` or a signal handler.
+    Documented errors do not, nor do those raised within `call_user_code` or a signal handler.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return not (
         isinstance(error, TierclusterError | FunctionFailed)
-        or any(frame.f_code is unshielded.__code__ for frame in frames)
+        or any(frame.f_code is call_user_code.__code__ for frame in frames)
         or is_interrupt(error)
     )
 

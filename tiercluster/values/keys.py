@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from tiercluster.errors import InvalidKey
 
-from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VARIANTS
+from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 
 Key = str | bytes
 
@@ -25,20 +25,6 @@ SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # the namespace of the upload leases in `operations/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
-
-_VARIANT_DIGITS = [b"%d" % variant for variant in range(MAX_VARIANTS)]
-_AFTER_GROUP = slice(-51, -49)  # in a key that ends with {ARGUMENTS}:VERSION:INPUTS
-
-
-def variant_keys(key: bytes) -> list[bytes]:
-    """Return all keys under which the cached call with this key may have a result.
-
-    A call has several keys (variants), which differ in their last digit, for results computed from
-    different inputs, such as files. For a custom key or a plain key, return ``[key]``.
-    """
-    if key[_AFTER_GROUP] != b"}:" or key[-1:] not in _VARIANT_DIGITS:
-        return [key]
-    return [*map(key[:-1].__add__, _VARIANT_DIGITS)]
 
 
 def encode_key(key: Key) -> bytes:

@@ -20,7 +20,7 @@ from tiercluster.common.event_loops import FREE_TURNS
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.calls import stepping_aside
 from tiercluster.memoize.calls.payoff import (
-    NOTICED_S,
+    NOTICEABLE_CHECK_S,
     PATIENCE_S,
     REAL_WAIT_S,
     SLOW_S,
@@ -145,7 +145,7 @@ def test_one_real_wait_keeps_it_cached_in_all_processes(
 
 
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
-@pytest.mark.parametrize(("check_s", "warnings"), [(0.03, 1), (1.1 * NOTICED_S, 0)])
+@pytest.mark.parametrize(("check_s", "warnings"), [(0.03, 1), (1.1 * NOTICEABLE_CHECK_S, 0)])
 def test_the_slow_checks_of_gathered_calls_take_turns(
     machine: Machine, cache: Client, caplog: Log, decorator: str, check_s: float, warnings: int
 ) -> None:

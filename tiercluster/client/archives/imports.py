@@ -37,8 +37,9 @@ from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceSt
 from tiercluster.operations.parts import PIECE_BYTES, read_manifest
 from tiercluster.operations.steps import Procedure
 from tiercluster.values import signed
-from tiercluster.values.keys import Space, decode_text, encode_namespace, variant_keys
+from tiercluster.values.keys import Space, decode_text, encode_namespace
 from tiercluster.values.limits import MAX_VARIANTS
+from tiercluster.values.result_keys import parse_default_key, variant_keys
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -248,7 +249,7 @@ class Import:
         different inputs, such as files. The result gets the first free key. It is skipped as
         already present if a stored variant has the same inputs, and refused if no key is free.
         """
-        results = [new for new in arrivals if catalog.DEFAULT_KEY.fullmatch(new.entry.key)]
+        results = [new for new in arrivals if parse_default_key(new.entry.key)]
         stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
         taken = {
             key: None if self._run(_is_foreign(api, key, old)) else old.trace.inputs

@@ -25,7 +25,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import nothing, shielded, unshielded
+from tiercluster.memoize.bugs import call_user_code, nothing, shielded
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.reports import Explanation
 from tiercluster.memoize.caveats import Caveat
@@ -51,7 +51,7 @@ from .cached_calls import (
     objection,
     why_uncached,
 )
-from .payoff import NOTICED_S
+from .payoff import NOTICEABLE_CHECK_S
 from .results import Computed, Load
 from .rows import Row, Unsplittable
 from .runs import CustomKeyRun, Run, own_turn, run_of
@@ -245,7 +245,7 @@ class BatchedCalls(CachedCalls):
         if self._payoff.has_slow_keys:
             yield from own_turn()
         shared = self._shared(given)
-        self._payoff.has_slow_keys = shared.check_s > NOTICED_S
+        self._payoff.has_slow_keys = shared.check_s > NOTICEABLE_CHECK_S
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()
         return shared, calls
@@ -452,7 +452,7 @@ class BatchedCalls(CachedCalls):
         """Import what an earlier run of this batch has imported; True if that changes the keys."""
         if not (shared.awaited_modules and isinstance(self._keys.scheme, DefaultKeys)):
             return False
-        noted = yield from self._catalog.imports(self._keys.scheme.imports_id(calls))
+        noted = yield from self._catalog.read_imports(self._keys.scheme.imports_id(calls))
         return self._keys.scheme.with_imports(shared, noted).version != shared.version
 
     def _load(
@@ -502,14 +502,14 @@ class BatchedCalls(CachedCalls):
         # For default keys, `Run.after` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
         run = run_of(self._keys, whole)
-        stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICED_S)
+        stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICEABLE_CHECK_S)
         began = monotonic()
         result = yield from run.compute(Compute(batch.applied_to(self._function)))
         elapsed_s = monotonic() - began
         cost_s = elapsed_s / len(calls)
         if busy_s := stopwatch.busy_s(elapsed_s):
             busy_s /= len(calls)
-        computed = unshielded(self._split, result, batch)
+        computed = call_user_code(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)
         traces: list[bytes] = yield from self._api.best_effort(tracing, [], subject=self._keys.name)
         is_unchanged &= bool(traces)

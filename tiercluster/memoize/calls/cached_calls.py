@@ -29,7 +29,7 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import FunctionFailed, nothing, shielded, unshielded
+from tiercluster.memoize.bugs import FunctionFailed, call_user_code, nothing, shielded
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
@@ -69,7 +69,7 @@ from .claims import Claim
 from .costly_misses import CostlyMisses
 from .explanations import Explainer
 from .former_homes import FormerHomes
-from .payoff import NOTICED_S
+from .payoff import NOTICEABLE_CHECK_S
 from .results import Computed, Load, Results
 from .runs import CustomKeyRun, Run, completed, own_turn, run_of, with_imports
 from .single_flight import (
@@ -189,7 +189,7 @@ class Caching:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
         if value is None and not self.cache_none:
             return False
-        return self.unless is None or not unshielded(bool, unshielded(self.unless, value))
+        return self.unless is None or not call_user_code(bool, call_user_code(self.unless, value))
 
 
 class AgedResult(NamedTuple):
@@ -366,12 +366,12 @@ class CachedCalls:
             except NoKey as error:
                 yield from self._go_without_key(error)
             else:
-                payoff.has_slow_keys = call.check_s > NOTICED_S
+                payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
                 if call.key or (yield from self._can_complete(call)):
                     if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
                         return (yield from self._recompute(call))
                     value = yield from self._api.gate.guarded(self._cached(call, began))
-                    if call.check_s > NOTICED_S or payoff.is_alert:
+                    if call.check_s > NOTICEABLE_CHECK_S or payoff.is_alert:
                         yield from self._referee.review(call, began, call.key)
                     return value
         return (yield from self._plain(args, kwargs))
@@ -799,7 +799,7 @@ class CallLoader:
         is_unchanged = is_checked_later or self._keys.scheme.is_unchanged(call)
         run = run_of(self._keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
-        stopwatch = Stopwatch(is_thorough=call.check_s > NOTICED_S)
+        stopwatch = Stopwatch(is_thorough=call.check_s > NOTICEABLE_CHECK_S)
         began = monotonic()
         with turn.running():
             value = yield from run.compute(Compute(function))

@@ -44,8 +44,9 @@ from tiercluster.operations.operations import (
     PeekOp,
 )
 from tiercluster.operations.steps import Procedure, with_deadline, with_one_timeout
-from tiercluster.values.keys import Key, variant_keys
+from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
+from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
     ENVELOPE,
     Large,

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import COSTLY_S
 
-NOTICED_S: Final = 0.002  # a quicker check of the inputs is ignored
+NOTICEABLE_CHECK_S: Final = 0.002  # a quicker check of the inputs is ignored
 SLOW_S: Final = 0.01  # a quicker check does not end caching
 VERY_SLOW_S: Final = 0.1  # with such checks, a streak is one call shorter
 PATIENCE_S: Final = 1.0  # the sum of noticed checks at which even quick ones are worth a warning
@@ -74,7 +74,7 @@ class Payoff:
     Attributes:
         state: The current verdict.
         is_alert: The latest check was slow, so the next must be reported even if it is quick.
-        has_slow_keys: The latest key took over `NOTICED_S`. Its call may still be running.
+        has_slow_keys: The latest key took over `NOTICEABLE_CHECK_S`. Its call may still be running.
         is_pinned: The function stays cached for good, because a run in some process has waited for
             `REAL_WAIT_S`.
         check_s: The shortest check in the latest streak (consecutive calls with slow checks).
@@ -125,9 +125,9 @@ class Payoff:
         """Add up moderately slow input checks; return True once, when they total `PATIENCE_S`.
 
         ``check_s`` is the time that one call took to check its inputs. It is counted only if it is
-        between `NOTICED_S` and `SLOW_S`.
+        between `NOTICEABLE_CHECK_S` and `SLOW_S`.
         """
-        if not NOTICED_S < check_s <= SLOW_S or self._patience_s <= 0:
+        if not NOTICEABLE_CHECK_S < check_s <= SLOW_S or self._patience_s <= 0:
             return False
         self._patience_s -= check_s
         return self._patience_s <= 0

@@ -32,7 +32,7 @@ from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT
 
-from .payoff import NOTICED_S
+from .payoff import NOTICEABLE_CHECK_S
 
 _DRAWS = "has code that draws from the global generator of {}: a hit repeats the first draw"
 _SEED_IT = "Pass the function a seed, and make a generator from that"
@@ -107,7 +107,7 @@ class Run:
         if event := self._watch.blinded_by:
             raise SerializationError(f"{event} while it was running, so its inputs are unknown")
         self._watch.has_workers = self._workers.have_existed()
-        if self._call.check_s > NOTICED_S:
+        if self._call.check_s > NOTICEABLE_CHECK_S:
             yield from own_turn()
         default = self._default
         default.check_arguments(self._call)
@@ -338,5 +338,5 @@ def with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[
     """Import the modules that an earlier run of this call imported, and return the new call."""
     if not (call.awaited_modules and isinstance(keys.scheme, DefaultKeys)):
         return call
-    noted = yield from catalog.imports(keys.scheme.imports_id([call]))
+    noted = yield from catalog.read_imports(keys.scheme.imports_id([call]))
     return (yield from completed(keys, keys.scheme.with_imports(call, noted)))

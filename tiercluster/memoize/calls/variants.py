@@ -25,8 +25,9 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, PeekOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import Just, Procedure
-from tiercluster.values.keys import Key, variant_keys
+from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VARIANTS
+from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import MANIFEST, Envelope
 
 PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again

@@ -253,7 +253,7 @@ class Catalog:
         stake_us, pins = yield from self._counts("stake", "pinned")
         return stake_us / 1e6, pins > 0
 
-    def imports(self, call: str) -> Procedure[Sequence[str]]:
+    def read_imports(self, call: str) -> Procedure[Sequence[str]]:
         """Return the modules that `add_imports` has recorded; none if the read fails."""
         with suppress(TierclusterError):
             found = yield from _read_note(Imports, _key(self.start, f"i{call}"))

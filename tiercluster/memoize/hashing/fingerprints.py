@@ -47,7 +47,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
-from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     class_identity,
@@ -318,7 +318,7 @@ class Description:
         objects.
         """
         if type(value) in self._hash_by and type(value) in _BUILT_IN:
-            identity = unshielded(self._hash_by[type(value)], value)
+            identity = call_user_code(self._hash_by[type(value)], value)
             digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
             return Fingerprint(digest, digest)
         if self._mutables is None:

@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.libraries import distribution_version, library_version
 from tiercluster.memoize.code.origins import VARIADIC, is_user_code, signature_of
 from tiercluster.memoize.symbols import Symbol, SymbolKind
@@ -120,7 +120,10 @@ class Outside:
         """
         for label, probe, names in self._probes:
             if arguments is not None or not names:
-                yield label, unshielded(probe, **{name: (arguments or {})[name] for name in names})
+                yield (
+                    label,
+                    call_user_code(probe, **{name: (arguments or {})[name] for name in names}),
+                )
 
     def paths(self) -> Iterator[str]:
         """Yield the files and directories, with globs expanded. An unmatched glob is kept."""

@@ -10,7 +10,7 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
 from tiercluster.memoize.code.origins import signature_of
 from tiercluster.memoize.hashing.fingerprints import StandsFor
@@ -223,6 +223,6 @@ def _shifts(wrapper: Any) -> bool:
 def _bound(
     signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    bound = unshielded(signature.bind, *args, **kwargs)
+    bound = call_user_code(signature.bind, *args, **kwargs)
     bound.apply_defaults()
     return bound.arguments

@@ -82,6 +82,7 @@ from tiercluster.memoize.reach.variables import MISSING, Reading, closure_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import current_scope, module_of
 from tiercluster.values.keys import Key
+from tiercluster.values.result_keys import with_variant
 
 from .arguments import Argument, ClassOf, Parameters, checked_names, seed_parameters
 
@@ -592,7 +593,7 @@ class DefaultKeys:
             return call
         other = copy(call)
         other.variant = variant
-        other.key = f"{call.key[:-1]!s}{variant}"
+        other.key = with_variant(str(call.key), variant)
         self.calls.add(ref(other, self.calls.discard))
         return other
 

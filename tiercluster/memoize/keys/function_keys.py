@@ -20,7 +20,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import VARIADIC, innermost, signature_of
@@ -116,7 +116,7 @@ class FunctionKeys:
         options = {VERSION_LABEL: digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
-        options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
+        options["option tags"] = digest_of(sorted(map(str, call_user_code(checked_tags, tags))))
         code = getattr(innermost(function), "__code__", None)  # equal after each compilation
         self.caveats = caveats or Caveats(self.name, (self.name, code, code and code.co_filename))
         self._inner_signature = signature_of(function, follow_wrapped=True)
@@ -154,7 +154,7 @@ class FunctionKeys:
         Raises:
             ValueError: The function has no such parameter. So a typo fails at decoration.
         """
-        for _, field, _, _ in unshielded(lambda: list(Formatter().parse(template))):
+        for _, field, _, _ in call_user_code(lambda: list(Formatter().parse(template))):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
             if not name or name.isdigit():
                 continue
@@ -178,7 +178,9 @@ class FunctionKeys:
         if not self._tags:
             return self._with_own_tag(())
         bound = self._for_tags.bound(args, kwargs)
-        filled = [unshielded(str(tag).format, *bound.args, **bound.arguments) for tag in self._tags]
+        filled = [
+            call_user_code(str(tag).format, *bound.args, **bound.arguments) for tag in self._tags
+        ]
         return self._with_own_tag(filled)
 
     def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
@@ -211,7 +213,7 @@ class CustomKeys:
 
     def _key_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
         if callable(self._key):
-            key = unshielded(self._key, *args, **kwargs)
+            key = call_user_code(self._key, *args, **kwargs)
             return decode_text(encode_key(key)) + self._suffix if self._suffix else key
         assert self.template is not None
         bound = self._arguments.bound(args, kwargs)
@@ -302,7 +304,7 @@ class _TemplateArguments:
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """Return the call's arguments by name, with defaults; TypeError if they do not fit."""
-        bound = unshielded(self._signature.bind, *args, **kwargs)
+        bound = call_user_code(self._signature.bind, *args, **kwargs)
         for name, default in self._defaults.items():
             bound.arguments.setdefault(name, default)
         bound.apply_defaults()

@@ -31,7 +31,6 @@ from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import DEFAULT_KEY
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.hashing.secrets import is_secret
@@ -49,6 +48,7 @@ from tiercluster.memoize.inputs.traces import (
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.platforms.paths import is_remote, os_path
 from tiercluster.values.keys import encode_key
+from tiercluster.values.result_keys import parse_default_key, without_variant
 from tiercluster.values.signed import VARIABLE
 
 from .advisories import MAX_REMEMBERED
@@ -212,12 +212,16 @@ class Trust:
         """Return the call in progress that has this key, if any."""
         if not isinstance(default := self._keys.scheme, DefaultKeys):
             return Call((), {}, encoded_key.removeprefix(self._api.space.prefix))
-        if call := self._calls.get(encoded_key[:-1]):  # in whichever variant
+        if call := self._calls.get(without_variant(encoded_key)):
             return call
         alive = filter(None, (reference() for reference in default.calls.copy()))
-        calls = {self._api.space.encode_key(call.key)[:-1]: call for call in alive if call.key}
+        calls = {
+            without_variant(self._api.space.encode_key(call.key)): call
+            for call in alive
+            if call.key
+        }
         self._calls.update(calls)  # all at once, for the other items of a batch
-        return calls.get(encoded_key[:-1])
+        return calls.get(without_variant(encoded_key))
 
     def _is_signed(self, call: Call, data: bytes) -> bool:
         key = encode_key(call.key)
@@ -255,8 +259,8 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     The HMAC omits the namespace and the last digit of a default key, because importing an archive
     may change both.
     """
-    if DEFAULT_KEY.fullmatch(key):
-        key = key[:-1]  # and another variant
+    if parse_default_key(key):
+        key = without_variant(key)
     message = b"trace %d %b%b" % (len(key), key, data)
     return data + hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
 

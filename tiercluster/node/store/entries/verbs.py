@@ -57,8 +57,9 @@ from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
-from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key, variant_keys
+from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key
 from tiercluster.values.limits import CLAIM_S
+from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
     ENCODING,
     ENVELOPE,
