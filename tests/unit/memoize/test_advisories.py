@@ -13,7 +13,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.code import libraries
 from tiercluster.memoize.hashing import secrets
-from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpacked
+from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpack_trace
 from tiercluster.memoize.keys import advisories
 from tiercluster.memoize.reach import packages
 from tiercluster.operations.operations import GetOp
@@ -191,13 +191,13 @@ def test_only_its_owner_can_compare_a_guessable_secret(
     monkeypatch.setenv("SHOP_API_KEY", "hunter2")
     function = project.load(ASKS).f
     function()
-    [advisory] = (unpacked(trace_of(cache, function)) or Trace()).advisories
+    [advisory] = (unpack_trace(trace_of(cache, function)) or Trace()).advisories
     monkeypatch.setattr(advisories, "_private_key", lambda: key)
     monkeypatch.setenv("SHOP_API_KEY", "hunter22")
     assert (function(), caplog.text) == (7, "")
     monkeypatch.setenv("SHOP_API_KEY", "hunter2")
     function.refresh()
-    again = (unpacked(trace_of(cache, function)) or Trace()).advisories
+    again = (unpack_trace(trace_of(cache, function)) or Trace()).advisories
     assert advisory.states not in [other.states for other in again]
 
 
@@ -222,4 +222,4 @@ def test_a_colleague_is_told_once_of_another_random_secret(
 def test_a_forged_trace_cannot_pass_another_input_off_as_an_advisory(kind: Kind) -> None:
     forged = Trace()
     object.__setattr__(forged, "advisories", (Input(kind, Root.NONE, b"this"),))
-    assert unpacked(forged.packed()) is None
+    assert unpack_trace(forged.pack()) is None

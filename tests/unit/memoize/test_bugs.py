@@ -30,7 +30,7 @@ PLACES = (
     "memoize.inputs.watching.Watch.note_absent",
     "memoize.inputs.watching.Watch.note_variable",
     "memoize.inputs.watching.Watch.note_iteration",
-    "memoize.calls.runs.Run.traces",
+    "memoize.calls.runs.Run.build_traces",
     STORE,
     "memoize.calls.explanations.Explainer.record_of",
 )
@@ -117,7 +117,7 @@ def test_a_trace_that_cannot_be_checked_is_no_hit(
 ) -> None:
     function = getattr(cache, decorator)(doubled)
     function([1])
-    plant("memoize.inputs.traces.Surroundings.changed")
+    plant("memoize.inputs.traces.InputChecker.find_changed")
     assert function([1]) == [2]
     assert capsys.readouterr().out == "1 1 "
 

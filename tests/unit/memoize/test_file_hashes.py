@@ -20,8 +20,8 @@ from tiercluster import Client
 from tiercluster.common.file_stamps import stamp_of
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.inputs import file_hashes
-from tiercluster.memoize.inputs.depends_on import NoValidator
-from tiercluster.memoize.inputs.files import contents
+from tiercluster.memoize.inputs.depends_on import UncheckableInput
+from tiercluster.memoize.inputs.files import hash_contents
 
 TRY_LOCK = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
 
@@ -41,7 +41,7 @@ def no_hasher(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def is_hashed_right(path: Path) -> bool:
-    found = contents(str(path), with_directories=False)
+    found = hash_contents(str(path), with_directories=False)
     return found == {str(path): blake3(path.read_bytes()).digest()[:16]}
 
 
@@ -108,7 +108,7 @@ def test_a_file_is_read_once_on_a_machine_for_each_stamp(
         monkeypatch.setattr(file_hashes, "_digests", Recent(1))
         for hasher in idle:
             hasher.close()
-        return contents(str(file), with_directories=False)
+        return hash_contents(str(file), with_directories=False)
 
     with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
         mapped[:1] = b"b"
@@ -140,15 +140,15 @@ def test_a_second_run_needs_no_process_for_an_unchanged_file(
     "path", ["/dev/zero", pytest.param("/proc/self/environ", marks=pytest.mark.linux)]
 )
 def test_a_device_or_a_restricted_file_of_the_kernel_is_not_read(path: str) -> None:
-    with pytest.raises(NoValidator, match="without consuming it"):
-        contents(path, with_directories=False)
-    assert not contents(os.devnull, with_directories=False)
+    with pytest.raises(UncheckableInput, match="without consuming it"):
+        hash_contents(path, with_directories=False)
+    assert not hash_contents(os.devnull, with_directories=False)
 
 
 PROGRAM = """
 import os, signal, socket, sys, time
 from blake3 import blake3
-from tiercluster.memoize.inputs.files import contents
+from tiercluster.memoize.inputs.files import hash_contents as contents
 
 def check():
     with open(sys.argv[1], "wb") as file:

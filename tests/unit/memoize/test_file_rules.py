@@ -9,9 +9,9 @@ import pytest
 
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
-from tiercluster.memoize.inputs import files, folders, held_names
-from tiercluster.memoize.inputs.held_names import strings_in
+from tiercluster.memoize.inputs import files, folders, value_strings
 from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES
+from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.reach import packages
 
 from .data_files import defined, home, write
@@ -344,17 +344,17 @@ def test_the_others_in_a_table_do_not_count_once_one_is_opened(project: Project)
 @pytest.mark.parametrize(
     ("value", "count"),
     [
-        (["text"] * 10**4, held_names.SAMPLES),
+        (["text"] * 10**4, value_strings.SAMPLES),
         ([["text"] * 60 for _ in range(60)], 97),
         (["name"] * 60, 50),
     ],
     ids=["a sample", "no names", "too many names"],
 )
 def test_a_search_for_names_is_limited(monkeypatch: Patch, value: object, count: int) -> None:
-    monkeypatch.setattr(held_names, "MAX_FRUITLESS", 100)
-    monkeypatch.setattr(held_names, "MAX_FILES", 50)
+    monkeypatch.setattr(value_strings, "MAX_FRUITLESS", 100)
+    monkeypatch.setattr(value_strings, "MAX_FILES", 50)
     tried: list[str] = []
-    held_names.Search(lambda text: tried.append(text) or {text} - {"text"}, bool).add([value])
+    value_strings.Search(lambda text: tried.append(text) or {text} - {"text"}, bool).add([value])
     assert len(tried) == count
 
 

@@ -205,7 +205,7 @@ def test_a_pickle_of_another_namespace_is_replaced(cache: Client) -> None:
     assert_not_loaded(cache)
 
 
-@pytest.mark.parametrize("trace", [None, b"", Trace(caveats=(Caveat("is"),)).packed() + bytes(16)])
+@pytest.mark.parametrize("trace", [None, b"", Trace(caveats=(Caveat("is"),)).pack() + bytes(16)])
 def test_a_pickle_without_its_own_trace_is_replaced(cache: Client, trace: bytes | None) -> None:
     Counted(cache, Canary).call()
     if trace is None:
@@ -216,7 +216,7 @@ def test_a_pickle_without_its_own_trace_is_replaced(cache: Client, trace: bytes 
 
 
 def test_a_strangers_trace_imports_no_library(cache: Client) -> None:
-    trace = Trace((Input(Kind.PICKLED, Root.NONE, b"this"),)).packed() + bytes(16)
+    trace = Trace((Input(Kind.PICKLED, Root.NONE, b"this"),)).pack() + bytes(16)
     plant_entry(cache, Envelope(Metadata(trace=trace), b"", SIGNED))
     Counted(cache, Box).hit()
     assert "this" not in sys.modules

@@ -29,8 +29,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.inputs import file_rules, files, named_files, traces, watching
-from tiercluster.memoize.inputs.held_names import MAX_SEARCHED, strings_in
 from tiercluster.memoize.inputs.named_files import MAX_GUESSED
+from tiercluster.memoize.inputs.value_strings import MAX_SEARCHED, strings_in
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -261,7 +261,7 @@ def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
 ) -> None:
     monkeypatch.setenv("DB_PASSWORD", "of.variable")
     stored: list[traces.Trace] = []
-    monkeypatch.setattr(traces.Trace, "packed", lambda one: stored.append(one) or b"")
+    monkeypatch.setattr(traces.Trace, "pack", lambda one: stored.append(one) or b"")
     cache.cached(lambda password="", text="": os.path.exists(""))(**arguments)
     assert stored == [traces.Trace()]
 
@@ -289,7 +289,7 @@ def test_a_private_argument_is_not_stored_as_a_name(
 ) -> None:
     monkeypatch.setenv("DB_PASSWORD", "marker-of-variable")
     stored: list[traces.Trace] = []
-    monkeypatch.setattr(traces.Trace, "packed", lambda one: stored.append(one) or b"")
+    monkeypatch.setattr(traces.Trace, "pack", lambda one: stored.append(one) or b"")
     defined(project, f"return {body}").f(argument)
     assert stored
     assert "marker" not in repr(stored)
@@ -764,9 +764,9 @@ def test_the_search_for_names_in_a_value_is_limited() -> None:
 
 def forged_traces() -> Iterator[bytes]:
     yield b"no trace"
-    yield traces.Trace((traces.Input(traces.Kind.FILE, traces.Root.HOME, b"\0"),)).packed()[:-9]
+    yield traces.Trace((traces.Input(traces.Kind.FILE, traces.Root.HOME, b"\0"),)).pack()[:-9]
     for kind in traces.Kind:
-        yield traces.Trace((traces.Input(kind, traces.Root.HOME, b"\0\xff", b"\0["),)).packed()
+        yield traces.Trace((traces.Input(kind, traces.Root.HOME, b"\0\xff", b"\0["),)).pack()
 
 
 @pytest.mark.slow
@@ -774,7 +774,7 @@ def test_a_forged_trace_is_a_miss(cache: Client, monkeypatch: Patch) -> None:
     for at, data in enumerate(forged_traces()):
         draw = cache.cached(lambda n: os.urandom(8))
         with monkeypatch.context() as patch:
-            patch.setattr(traces.Trace, "packed", lambda _, data=data: data)
+            patch.setattr(traces.Trace, "pack", lambda _, data=data: data)
             before = draw(at)
         assert (bool(draw.explain(at)), draw(at) == before) == (False, False)
 

@@ -54,7 +54,7 @@ def guess(kind: Kind, name: str, state: bytes, pattern: str = "", count: int = 1
 
 
 def of_file(name: str) -> list[Input]:
-    return guess(Kind.FILE, name, files.states([name])[name])
+    return guess(Kind.FILE, name, files.read_states([name])[name])
 
 
 def of_listing(name: str, pattern: str, *found: str) -> list[Input]:
@@ -73,7 +73,7 @@ RIGHT_GUESSES: dict[str, Callable[[], list[Input]]] = {
     "an absent file": lambda: of_file("../personal/b"),
     "a detour": lambda: of_file("../personal/../shop/data/a.csv"),
     "a device": lambda: of_file("/dev/zero"),
-    "an outline": lambda: guess(Kind.OUTLINE, "notes", files.outline("notes")),
+    "an outline": lambda: guess(Kind.SIZE_AND_TIME, "notes", files.hash_size_and_time("notes")),
     "a directory": lambda: of_listing("../personal", "*", "a.csv"),
     "the home": lambda: of_listing("..", "*.csv", "own.csv"),
     "a first letter": lambda: of_listing("data", "a*", "a.csv"),
@@ -87,9 +87,9 @@ RIGHT_GUESSES: dict[str, Callable[[], list[Input]]] = {
 
 
 def hits(person: Person, inputs: list[Input], secret: str | None) -> tuple[bool, bool]:
-    forged = Trace(tuple(inputs)).packed()
+    forged = Trace(tuple(inputs)).pack()
     with Patch.context() as patch:
-        patch.setattr(Trace, "packed", lambda _: forged)
+        patch.setattr(Trace, "pack", lambda _: forged)
         planted = person("writer").cached(draw)()
     cached = person("reader", secret).cached(draw)
     return bool(cached.explain()), cached() == planted

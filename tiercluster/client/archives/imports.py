@@ -256,7 +256,7 @@ class Import:
             for key, old in stored.items()
         }
         for result in results:
-            inputs = (traces.unpacked(result.entry.trace) or traces.Trace()).inputs
+            inputs = (traces.unpack_trace(result.entry.trace) or traces.Trace()).inputs
             keys = variant_keys(result.encoded_key)
             free = [key for key in keys if key not in taken]
             if inputs in map(taken.get, keys):

@@ -32,8 +32,8 @@ from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
-from tiercluster.memoize.inputs.depends_on import NoValidator
-from tiercluster.memoize.inputs.watching import is_watched, note_files
+from tiercluster.memoize.inputs.depends_on import UncheckableInput
+from tiercluster.memoize.inputs.watching import is_watched, record_files
 from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
@@ -54,7 +54,7 @@ from .cached_calls import (
 from .payoff import NOTICEABLE_CHECK_S
 from .results import Computed, Load
 from .rows import Row, Unsplittable
-from .runs import CustomKeyRun, Run, own_turn, run_of
+from .runs import Run, begin_run, yield_to_event_loop
 from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
@@ -199,7 +199,7 @@ class BatchedCalls(CachedCalls):
             return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
         try:
             shared, calls = yield from self._derived(given)
-        except (NoValidator, SerializationError) as error:
+        except (UncheckableInput, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
         hits = []
         for call in calls:
@@ -243,7 +243,7 @@ class BatchedCalls(CachedCalls):
         Return a `Call` for the arguments that all items share, and one with each item's key.
         """
         if self._payoff.has_slow_keys:
-            yield from own_turn()
+            yield from yield_to_event_loop()
         shared = self._shared(given)
         self._payoff.has_slow_keys = shared.check_s > NOTICEABLE_CHECK_S
         derive = partial(self._calls, given, shared, torch_mode())
@@ -298,7 +298,7 @@ class BatchedCalls(CachedCalls):
             return None
         shared, calls = derived
         if is_watched():
-            note_files(shared.including(calls).keyed_paths)
+            record_files(shared.including(calls).keyed_paths)
         keys = [call.key for call in calls]
         distinct = list(dict(zip(keys, calls, strict=True)).values())
         if len(distinct) < len(keys):
@@ -499,9 +499,9 @@ class BatchedCalls(CachedCalls):
             For each item, a `Computed` to store, or an `Outcome` if it stays uncached.
         """
         # Another thread or task may have mutated an argument while the keys were being claimed.
-        # For default keys, `Run.after` finds that.
+        # For default keys, `Run.check_inputs` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
-        run = run_of(self._keys, whole)
+        run = begin_run(self._keys, whole)
         stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICEABLE_CHECK_S)
         began = monotonic()
         result = yield from run.compute(Compute(batch.applied_to(self._function)))
@@ -513,7 +513,7 @@ class BatchedCalls(CachedCalls):
         tracing = _traces(run, whole, result, batch.items)
         traces: list[bytes] = yield from self._api.best_effort(tracing, [], subject=self._keys.name)
         is_unchanged &= bool(traces)
-        yield from run.note_imports(self._catalog, calls, self._ttl_s)
+        yield from run.record_imports(self._catalog, calls, self._ttl_s)
         if any(prepared) and mode == switches.ON:
             yield from self._decorated.misses.note_run(calls, cost_s, total)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
@@ -555,23 +555,21 @@ def _global_names(function: Any) -> set[str]:
     return {name for use in uses if use.is_global for name in (use.name, *use.path)}
 
 
-def _traces(
-    run: Run | CustomKeyRun, whole: Call, result: Any, items: list[Any]
-) -> Procedure[list[bytes]]:
+def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
     """Return each item's packed trace, or an empty list if the function changed an argument.
 
     Raises:
         SerializationError: The items' keys no longer describe the other inputs.
     """
     try:
-        after = yield from run.after()
+        after = yield from run.check_inputs()
     except ChangedArgument:
         return []
     if after.files != whole.files:
         raise SerializationError(
             "it has written files that are in its key; pass outputs as strings"
         )
-    return (yield from run.traces(whole, result, items))
+    return (yield from run.build_traces(whole, result, items))
 
 
 def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:

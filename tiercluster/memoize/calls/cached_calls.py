@@ -43,8 +43,8 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.hashing.fingerprints import HashBy
-from tiercluster.memoize.inputs.depends_on import Dependency, NoValidator
-from tiercluster.memoize.inputs.watching import note_files
+from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
+from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.default_keys import Call, ImportedLate, NoKey, tracking_of
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.trust import Trust
@@ -71,7 +71,7 @@ from .explanations import Explainer
 from .former_homes import FormerHomes
 from .payoff import NOTICEABLE_CHECK_S
 from .results import Computed, Load, Results
-from .runs import CustomKeyRun, Run, completed, own_turn, run_of, with_imports
+from .runs import Run, begin_run, complete_key, repeat_earlier_imports, yield_to_event_loop
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -359,7 +359,7 @@ class CachedCalls:
             return (yield from self._referee.uncached(self._plain(args, kwargs)))
         if mode != switches.OFF:
             if payoff.has_slow_keys:
-                yield from own_turn()
+                yield from yield_to_event_loop()
             began = monotonic()
             try:
                 call = self._keys.scheme.call(args, kwargs)
@@ -394,16 +394,16 @@ class CachedCalls:
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
-        if (yield from self._if_checkable(completed(self._keys, call))) is None:
+        if (yield from self._if_checkable(complete_key(self._keys, call))) is None:
             return False
-        note_files(call.keyed_paths)
+        record_files(call.keyed_paths)
         return True
 
     def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
         """Run the derivation of a key. Warn and return None if an input cannot be checked."""
         try:
             return (yield from derivation)
-        except NoValidator as error:
+        except UncheckableInput as error:
             consequence = "the call cannot be cached; try passing the content"
             self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
@@ -411,7 +411,7 @@ class CachedCalls:
         return None
 
     def _derived_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[Call]:
-        return (yield from completed(self._keys, self._keys.scheme.call(args, kwargs)))
+        return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
 
     def _cached(self, call: Call, began: float) -> Procedure[Any]:
         api = self._api
@@ -443,7 +443,7 @@ class CachedCalls:
         if not call.variant:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
-                note_files(fuller.keyed_paths)
+                record_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller, began))
         if not claim.is_own:  # a read gets its claim only if the call has no variant at all
             is_refused = not claim.has_failed
@@ -477,7 +477,7 @@ class CachedCalls:
         return found
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
-        return with_imports(self._keys, self._catalog, call)
+        return repeat_earlier_imports(self._keys, self._catalog, call)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
         """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
@@ -601,7 +601,7 @@ class CachedCalls:
         if call is None:
             yield from self.invalidate(args, kwargs)
             return (yield from self._plain(args, kwargs))
-        note_files(call.keyed_paths)
+        record_files(call.keyed_paths)
         return (yield from self._recompute(call, deletes_group=bool(call.group)))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
@@ -634,7 +634,7 @@ class CachedCalls:
             return self._explainer.said("bypassed", why)
         try:
             call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
-        except (NoValidator, SerializationError) as error:
+        except (UncheckableInput, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
         if not (told := (yield from self._explainer.explain(call))):
             for former in (yield from self._former_to_read(self._homes.current())):
@@ -780,9 +780,9 @@ class CallLoader:
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
-            call = yield from completed(keys, keys.scheme.call(old.args, old.kwargs))
-            call = yield from with_imports(keys, self._catalog, call)
-        except (NoValidator, SerializationError):
+            call = yield from complete_key(keys, keys.scheme.call(old.args, old.kwargs))
+            call = yield from repeat_earlier_imports(keys, self._catalog, call)
+        except (UncheckableInput, SerializationError):
             return False
         call = keys.scheme.in_variant(call, old.variant)
         if call.key == old.key:
@@ -794,10 +794,11 @@ class CallLoader:
         decorated = self._decorated
         call = self.call
         # Another thread or task may have mutated an argument since the key was derived. For a
-        # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
+        # default key, `Run.check_inputs` finds that; but a wait for the lock leaves time to undo
+        # it, too.
         is_checked_later = bool(call.group) and turn.hold is None
         is_unchanged = is_checked_later or self._keys.scheme.is_unchanged(call)
-        run = run_of(self._keys, call)
+        run = begin_run(self._keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
         stopwatch = Stopwatch(is_thorough=call.check_s > NOTICEABLE_CHECK_S)
         began = monotonic()
@@ -812,19 +813,19 @@ class CallLoader:
             return Outcome(value, Fate.UNSTORED, why)
         try:
             after = yield from self._after(run)
-            (trace,) = yield from run.traces(after, value)
+            (trace,) = yield from run.build_traces(after, value)
         except TierclusterError as error:
             return decorated.results.failed(value, error)
         if self._mode == switches.ON:
             yield from decorated.misses.note_run([call], cost_s)
         return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
-    def _after(self, run: Run | CustomKeyRun) -> Procedure[Call]:
+    def _after(self, run: Run) -> Procedure[Call]:
         try:
-            return (yield from run.after())
+            return (yield from run.check_inputs())
         except ImportedLate as late:
-            yield from run.note_imports(self._catalog, [self.call], self._ttl_s)
-            return (yield from run.after_imports(late))
+            yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
+            return (yield from run.add_late_imports_to_key(late))
 
 
 def _fail_run(step: Compute) -> Procedure[Any]:

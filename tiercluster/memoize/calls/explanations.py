@@ -23,7 +23,7 @@ from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
 from tiercluster.memoize.catalog.versions import python_of
 from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.hashing.secrets import reveals_secret
-from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpacked
+from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -133,7 +133,7 @@ class Explainer:
         """Return the labels of the traced inputs that have changed since a result was stored."""
         if not entry.metadata.trace:
             return []
-        if (trace := unpacked(entry.metadata.trace)) is None:
+        if (trace := unpack_trace(entry.metadata.trace)) is None:
             return ["the format of its trace"]
         check = partial(self._trust.objections, call, entry.metadata.trace, trace)
         objections: list[str] = yield FileWork(check)
@@ -153,7 +153,7 @@ class Explainer:
                 # The call itself must find this variant, too.
                 own_key = self._api.space.encode_key(call.key)
                 self._keys.scheme.has_outdated |= encoded_key != own_key
-                trace = unpacked(entry.metadata.trace) or Trace()
+                trace = unpack_trace(entry.metadata.trace) or Trace()
                 changed = self._keys.advisories.changed(trace.advisories, call)
                 return Hit(self._api.space.text(encoded_key), changed)
         return None
@@ -295,7 +295,7 @@ class Explainer:
 
 def _outputs_of(entries: Iterable[Envelope]) -> list[str]:
     """Return the labels of the files that the runs of these results have written or tested for."""
-    traces = [unpacked(entry.metadata.trace) or Trace() for entry in entries]
+    traces = [unpack_trace(entry.metadata.trace) or Trace() for entry in entries]
     inputs = [recorded for trace in traces for recorded in trace.inputs]
     return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 

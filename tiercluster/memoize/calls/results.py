@@ -21,7 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.inputs.traces import Trace, double_inputs, holds_path, unpacked
+from tiercluster.memoize.inputs.traces import Trace, contains_path, double_inputs, unpack_trace
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
@@ -130,7 +130,7 @@ class Load:
         self._is_miss = mode == switches.ON
         self._claims = [*claimed] or [Claim(results.api, call.key) for call in calls]
         self._spares: dict[int, Claim] = {}  # by position; see `_compute_contended`
-        self._checkout = results.keys.scheme.surroundings.spellings()
+        self._checkout = results.keys.scheme.input_checker.private_path_prefixes()
         self._doubles = double_inputs()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
@@ -240,7 +240,7 @@ class Load:
         universal = {
             self._claims[at]: at
             for at, result in computed.items()
-            if not (self._doubles or (unpacked(result.metadata.trace) or Trace()).inputs)
+            if not (self._doubles or (unpack_trace(result.metadata.trace) or Trace()).inputs)
         }
         with suppress(TierclusterError):
             for claim in (yield from claims.intact([*universal])):
@@ -270,9 +270,9 @@ class Load:
         buffers, inputs, finish = draft_of(api.values, value, claim.encoded_key)
         trace = metadata.trace
         if inputs := (*inputs, *self._doubles):
-            trace = results.keys.scheme.surroundings.extended(trace, inputs)
-        if holds_path(self._checkout, value, buffers):
-            trace = results.keys.scheme.surroundings.tied(trace)
+            trace = results.keys.scheme.input_checker.add_inputs(trace, inputs)
+        if contains_path(self._checkout, value, buffers):
+            trace = results.keys.scheme.input_checker.tie_to_checkout(trace)
         if trace:
             metadata = metadata._replace(trace=results.trust.signed(call, trace))
         data, flags = api.entry(*finish(metadata.trace), metadata, is_bulk=len(self._calls) > 1)

@@ -19,7 +19,7 @@ from tiercluster.memoize.code.origins import definitions_in, globals_in, is_user
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
-from tiercluster.memoize.inputs.named_files import Names
+from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
@@ -37,10 +37,10 @@ from .payoff import NOTICEABLE_CHECK_S
 _DRAWS = "has code that draws from the global generator of {}: a hit repeats the first draw"
 _SEED_IT = "Pass the function a seed, and make a generator from that"
 
-_packed = lru_cache(MAX_KEPT)(Trace.packed)  # for traces without inputs, which are small and recur
+_packed = lru_cache(MAX_KEPT)(Trace.pack)  # for traces without inputs, which are small and recur
 
 
-def run_of(keys: FunctionKeys, call: Call) -> Run | CustomKeyRun:
+def begin_run(keys: FunctionKeys, call: Call) -> Any:
     """Begin a run. Call the function right afterwards, by the run's ``compute``."""
     if isinstance(keys.scheme, DefaultKeys):
         return Run(keys, keys.scheme, call)
@@ -56,16 +56,18 @@ class CustomKeyRun:
     def compute(self, step: Compute) -> Procedure[Any]:
         return (yield step)
 
-    def after(self, late: object = None) -> Procedure[Call]:
+    def check_inputs(self, late: object = None) -> Procedure[Call]:
         yield from ()
         return self._call
 
-    after_imports = after
+    add_late_imports_to_key = check_inputs
 
-    def note_imports(self, *unused: object) -> Procedure[None]:
+    def record_imports(self, *unused: object) -> Procedure[None]:
         yield from ()
 
-    def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
+    def build_traces(
+        self, after: Call, result: Any, items: Sequence[Any] = ()
+    ) -> Procedure[list[bytes]]:
         yield from ()
         return [b""] * max(len(items), 1)
 
@@ -98,7 +100,7 @@ class Run:
 
     # --- the key --------------------------------------------------------------------------------
 
-    def after(self) -> Procedure[Call]:
+    def check_inputs(self) -> Procedure[Call]:
         """Check the inputs after the run, and return the call with the key for its files now.
 
         Raises:
@@ -108,10 +110,10 @@ class Run:
             raise SerializationError(f"{event} while it was running, so its inputs are unknown")
         self._watch.has_workers = self._workers.have_existed()
         if self._call.check_s > NOTICEABLE_CHECK_S:
-            yield from own_turn()
+            yield from yield_to_event_loop()
         default = self._default
         default.check_arguments(self._call)
-        after = yield from completed(self._keys, default.after(self._call))
+        after = yield from complete_key(self._keys, default.after(self._call))
         if after is not self._call:
             default.check_files(self._call, after, self._watch)
         self._check_imports(after)
@@ -129,7 +131,7 @@ class Run:
                     "the top of the module"
                 )
 
-    def note_imports(
+    def record_imports(
         self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
     ) -> Procedure[None]:
         """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
@@ -138,7 +140,7 @@ class Run:
         if modules := [name for name in new if globals_in(now[name]) and is_user_code(now[name])]:
             yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
 
-    def after_imports(self, late: ImportedLate) -> Procedure[Call]:
+    def add_late_imports_to_key(self, late: ImportedLate) -> Procedure[Call]:
         """Return the call with a key that covers the modules that the run has imported.
 
         Raises:
@@ -148,16 +150,20 @@ class Run:
         if not self._modules:
             raise late
         call = self._call
-        fuller = yield from completed(self._keys, default.after_imports(call, late, self._modules))
+        fuller = yield from complete_key(
+            self._keys, default.after_imports(call, late, self._modules)
+        )
         # Last, so that this also finds what has changed before the line above.
-        after = yield from completed(self._keys, default.probed_again(call))
+        after = yield from complete_key(self._keys, default.probed_again(call))
         default.check_files(call, after, self._watch)
         self._check_imports(fuller)
         return fuller
 
     # --- the trace ------------------------------------------------------------------------------
 
-    def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
+    def build_traces(
+        self, after: Call, result: Any, items: Sequence[Any] = ()
+    ) -> Procedure[list[bytes]]:
         """Return the packed trace of the result, or one trace for each item of a batch.
 
         Args:
@@ -170,13 +176,13 @@ class Run:
         """
         default = self._default
         self._caveats += self._findings(default, after)
-        surroundings = default.surroundings_of(after)
+        input_checker = default.input_checker_for(after)
         inputs: list[tuple[Input, ...]] = [()] * max(len(items), 1)
         secrets: dict[str, str] = {}
         if self._call.is_watched:
             whole = self._with_loaded(after, items)
             names = default.names_of(whole, (*items, *self._settings()))
-            recording = Recording(self._watch, names, surroundings, after.files)
+            recording = Recording(self._watch, names, input_checker, after.files)
             inputs = yield FileWork(partial(recording.inputs, result, items))
             secrets = recording.secrets()
             self._caveats += default.check_memos(whole, recording.guessed(), recording.seen())
@@ -186,18 +192,18 @@ class Run:
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [
-            surroundings.as_it_is(Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern)))
+            input_checker.with_current_state(Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern)))
             for pattern in sorted(self._untracked)
         ]
-        place = default.surroundings.place() if any(inputs) else b""
+        place = default.input_checker.location_hash() if any(inputs) else b""
         inherited = list(self._watch.advisories)
         if advisories := self._keys.advisories.of_run(after, secrets, inherited):
             self._keys.advisories.pass_on(advisories)
         packed = {}
         for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
-            default.surroundings.pass_on(distinct)
+            default.input_checker.report_to_callers(distinct)
             trace = Trace((*distinct, *options), caveats, place if distinct else b"", advisories)
-            packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
+            packed[distinct] = _packed(trace) if advisories and not distinct else trace.pack()
         return [packed[of_item] for of_item in inputs]
 
     def _with_loaded(self, call: Call, items: Sequence[Any]) -> Call:
@@ -215,7 +221,7 @@ class Run:
             return self._with_plugins(call, plugins, self._default.names_of(call, items))
         return call
 
-    def _with_plugins(self, call: Call, plugins: set[str], names: Names) -> Call:
+    def _with_plugins(self, call: Call, plugins: set[str], names: CallStrings) -> Call:
         """Record the files and variables of plugins, and return the call with their code in reach.
 
         A plugin may lead to any loaded module, so all of them count. Only its own file counts if
@@ -246,7 +252,9 @@ class Run:
         asked = named | imports.files_behind(names.given) | self._watch.plugins
         return self._with_reach(call, modules, asked & modules.keys(), names)
 
-    def _with_reach(self, call: Call, known: dict[str, Any], asked: set[str], names: Names) -> Call:
+    def _with_reach(
+        self, call: Call, known: dict[str, Any], asked: set[str], names: CallStrings
+    ) -> Call:
         """Record the variables that plugins read, and return the call with their code in reach.
 
         Variables count wherever a plugin reads them. Files count only in the definitions that the
@@ -288,13 +296,13 @@ class Run:
             yield from default.unanswered(after.computed_imports)
         yield from default.unreached(after, self._watch.unpickled)
         for name in _unseeded_generators(after):
-            if (option := f"seed:{name}") not in default.surroundings.untracked:
+            if (option := f"seed:{name}") not in default.input_checker.untracked:
                 yield Caveat(_DRAWS, name, _SEED_IT, option)
 
     def _settings(self) -> Iterator[str]:
         """Yield the environment values that the user's code has read, since they may name files."""
         for name, (value, reader) in list(self._watch.variables.items()):
-            is_setting = environment.may_be_named(name) and not is_secret(name, value)
+            is_setting = environment.may_be_setting(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
 
@@ -312,12 +320,12 @@ def _unseeded_generators(call: Call) -> list[str]:
 
 def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], thing: str) -> bool:
     """Return whether a file or variable is no input. Add the pattern that says so to ``used``."""
-    if pattern := default.surroundings.untracked_by(thing):
+    if pattern := default.input_checker.untracked_by(thing):
         used.add(pattern)
     return bool(pattern) or f"{thing}/".startswith(ignored)
 
 
-def own_turn() -> Procedure[None]:
+def yield_to_event_loop() -> Procedure[None]:
     """Let the event loop run before a slow check, so that many checks in a row do not stall it.
 
     The check cannot move to a thread: it would miss torch's modes there, and other tasks could
@@ -327,16 +335,16 @@ def own_turn() -> Procedure[None]:
         yield OwnTurn(0.0)
 
 
-def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
+def complete_key(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
     if not call.key:
         yield FileWork(partial(keys.scheme.complete, call))
     return call
 
 
-def with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
+def repeat_earlier_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
     """Import the modules that an earlier run of this call imported, and return the new call."""
     if not (call.awaited_modules and isinstance(keys.scheme, DefaultKeys)):
         return call
     noted = yield from catalog.read_imports(keys.scheme.imports_id([call]))
-    return (yield from completed(keys, keys.scheme.with_imports(call, noted)))
+    return (yield from complete_key(keys, keys.scheme.with_imports(call, noted)))

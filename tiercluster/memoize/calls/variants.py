@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
-from tiercluster.memoize.inputs.traces import Trace, unpacked
+from tiercluster.memoize.inputs.traces import Trace, unpack_trace
 from tiercluster.memoize.keys.default_keys import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, PeekOp
@@ -45,7 +45,7 @@ class Stored(NamedTuple):
 
     @property
     def trace(self) -> Trace:
-        return unpacked(self.entry.metadata.trace) or Trace()
+        return unpack_trace(self.entry.metadata.trace) or Trace()
 
     @property
     def is_bulky(self) -> bool:
@@ -170,7 +170,7 @@ class Variants:
             self._warn(errors[0])
         call.has_unusable = bool(taken)
         oldest_first = {variant: taken[variant] for variant in reversed(newest_first)}
-        vacancy = _vacancy(oldest_first, self._scheme.surroundings.place())
+        vacancy = _vacancy(oldest_first, self._scheme.input_checker.location_hash())
         return Choice(self._scheme.in_variant(call, vacancy))
 
     def _warn(self, error: SerializationError) -> None:
@@ -182,7 +182,7 @@ def _vacancy(taken: Mapping[int, Stored], here: bytes) -> int:
 
     Args:
         taken: The stored variants, oldest first.
-        here: The writer's `Surroundings.place`, which identifies its checkout.
+        here: The writer's `InputChecker.location_hash`, which identifies its checkout.
     """
     places = {variant: stored.trace.place for variant, stored in taken.items()}
     bulky = [variant for variant in taken if places[variant] == here and taken[variant].is_bulky]

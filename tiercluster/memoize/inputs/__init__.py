@@ -2,7 +2,7 @@
 
 watching      what Python is seen to read during a run
 patches       the audit hook and the wrappers that report to `watching`
-held_names    the strings in its arguments and variables
+value_strings    the strings in its arguments and variables
 named_files   the files that its strings name, which native code may read unseen
 folders       the files below a named folder
 file_rules    the four rules that say which of those files count

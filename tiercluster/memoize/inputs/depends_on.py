@@ -25,11 +25,11 @@ URL_TIMEOUT_S: Final = 10.0
 _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
-class NoValidator(Unavailable):
+class UncheckableInput(Unavailable):
     """A URL or a file cannot be checked for changes."""
 
 
-class Outside:
+class DependsOn:
     """The external dependencies that one function declares in ``depends_on``.
 
     Attributes:
@@ -135,7 +135,7 @@ class Outside:
         """Yield the label of each URL with its ETag or Last-Modified header. This blocks.
 
         Raises:
-            NoValidator: A server cannot be reached, or sends neither header.
+            UncheckableInput: A server cannot be reached, or sends neither header.
         """
         for url in self._urls:
             label = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
@@ -159,4 +159,4 @@ def _validator(url: str, label: str) -> str:
         except (OSError, HTTPException, ValueError) as error:
             why = str(getattr(error, "reason", type(error).__name__))
             break
-    raise NoValidator(f"the {label} cannot be checked ({why})")
+    raise UncheckableInput(f"the {label} cannot be checked ({why})")

@@ -32,7 +32,7 @@ _OF_SESSION = frozenset(
     )
 )
 # The standard library reads these for the user's code.
-OF_PYTHON: Final = re.compile(
+READ_BY_PYTHON: Final = re.compile(
     r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
     r"|USERPROFILE|PATHEXT|ComSpec"
 )
@@ -55,7 +55,7 @@ def selects_service(name: str) -> bool:
     return bool(_SERVICE().fullmatch(name))
 
 
-def may_be_named(name: str) -> bool:
+def may_be_setting(name: str) -> bool:
     """Return whether this name in a program probably means the environment variable.
 
     Names of the shell's session, such as ``PATH`` or ``USER``, often mean something else.
@@ -78,7 +78,7 @@ def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str
         name: value
         for name, value in os.environ.items()
         if name in strings or name in words or name.lower() in words or name.startswith(prefixes)
-        if may_be_named(name) and not is_secret(name, value)
+        if may_be_setting(name) and not is_secret(name, value)
     }
 
 

@@ -31,7 +31,7 @@ from tiercluster.platforms.hashing_process import Answer, Question, look_up, ope
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 
-from .depends_on import NoValidator
+from .depends_on import UncheckableInput
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
 MAX_HASHERS: Final = 8  # helper processes of one program; further threads take turns
@@ -50,7 +50,7 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     A file is not read again if its status shows that it was hashed before.
 
     Raises:
-        NoValidator: A file cannot be read, or not without side effects.
+        UncheckableInput: A file cannot be read, or not without side effects.
     """
     found = {
         path: known for path, status in files.items() if (known := _digests.get(stamp_of(status)))
@@ -70,7 +70,7 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
         answers = _ask([(_shared_name(path, files[path]), lasting.get(path, ())) for path in new])
     except (OSError, EOFError) as error:
         text = f"the file {new[0]} cannot be checked: no Python process could hash it ({error})"
-        raise NoValidator(text) from error
+        raise UncheckableInput(text) from error
     for path, answer in zip(new, answers, strict=True):
         status = files[path]
         match answer:
@@ -81,7 +81,9 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
             case int(number) if number not in (errno.ENOENT, errno.ENOTDIR):
                 found[path] = b"error %d" % number
             case _ if os_path.exists(path):
-                raise NoValidator(f"the file {path} cannot be checked: it was replaced or deleted")
+                raise UncheckableInput(
+                    f"the file {path} cannot be checked: it was replaced or deleted"
+                )
     return found
 
 
@@ -110,7 +112,7 @@ def _shared_name(path: str, status: os.stat_result) -> bytes:
     real = os_path.realpath(path)
     # Reading one of the kernel's restricted files can be an action: /proc/kmsg is consumed.
     if real.startswith(_KERNEL) and not status.st_mode & stat.S_IROTH:
-        raise NoValidator(f"the kernel's file {path} cannot be checked without consuming it")
+        raise UncheckableInput(f"the kernel's file {path} cannot be checked without consuming it")
     return os.fsencode(real)
 
 

@@ -30,10 +30,10 @@ from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os
 from . import files, named_files
 from .files import ABSENT, EMPTY, Listing, upwards
 from .folders import Folder, kind_of
-from .held_names import Search, strings_in
-from .named_files import Names, is_specific
+from .named_files import CallStrings, is_specific
 from .private_names import Secrets, has_usual_name, is_clearly_path
 from .traces import Kind
+from .value_strings import Search, strings_in
 from .watching import Read, Reader, Watch
 
 # If the files of one group are larger in total, only their sizes and times are checked.
@@ -84,7 +84,9 @@ class FileRules:
         too_large: The folders that have too many files to be checked.
     """
 
-    def __init__(self, watch: Watch, names: Names, project: str, keyed: Collection[str]) -> None:
+    def __init__(
+        self, watch: Watch, names: CallStrings, project: str, keyed: Collection[str]
+    ) -> None:
         self._watch = watch
         self._names = names
         self._project = project
@@ -540,21 +542,21 @@ class FileRules:
 
     def _add_group(self, group: Listing | None, names: Sequence[str]) -> None:
         size_bytes = sum(status.st_size for status in map(files.status_of, names) if status)
-        kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.OUTLINE
+        kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.SIZE_AND_TIME
         for name in names:
             if self._add(file := File(name, kind, group=group)):
-                for side in files.side_files(name):
+                for side in files.companion_files(name):
                     self._add(file._replace(name=side))
 
     def _add_side_files(self, file: File) -> None:
-        for side in files.side_files(file.name):
+        for side in files.companion_files(file.name):
             status = files.status_of(side)
             also = file.also if status and status.st_size else (ABSENT, EMPTY)  # as good as none
             self.files.setdefault(self.path_of(side), File(side, also=also))
 
     def _counts(self, path: str) -> bool:
         """Return False for a path that is in the key, is untracked, or is the kernel's."""
-        is_left_out = path in self._keyed or files.is_of_kernel(f"{path}/")
+        is_left_out = path in self._keyed or files.is_kernel_path(f"{path}/")
         return not (is_left_out or self._watch.leaves_out(path))
 
     def _is_users(self, name: str, reader: Reader) -> bool:

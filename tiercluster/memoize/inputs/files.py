@@ -26,7 +26,7 @@ from tiercluster.platforms.hashing_process import DIGEST_BYTES
 from tiercluster.platforms.paths import DEVICE_FOLDERS, SOFTWARE_FOLDERS, os_path, slashed
 from tiercluster.platforms.portable import system
 
-from .depends_on import NoValidator
+from .depends_on import UncheckableInput
 from .environment import dotenv_digest, is_dotenv
 from .file_hashes import hashes
 
@@ -58,7 +58,7 @@ _COMPANIONS = {
 }
 
 
-def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
+def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """Return the hash of a file, or of each file below a directory, by path.
 
     Args:
@@ -67,13 +67,15 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
 
     Raises:
         SerializationError: The directory holds more than `MAX_FILES`.
-        NoValidator: The path is a pipe or a device, or a file cannot be hashed.
+        UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     waiting = [path]
     entered = set[tuple[int, int]]()
-    waiting += [side for side in side_files(path) if (held := status_of(side)) and held.st_size]
+    waiting += [
+        side for side in companion_files(path) if (held := status_of(side)) and held.st_size
+    ]
     while waiting:
         current = waiting.pop()
         try:
@@ -92,7 +94,7 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
             found[current] = b"error %d" % (error.errno or 0)
         else:
             if current == path and _is_stream(status):
-                raise NoValidator(f"the stream {path} cannot be checked without consuming it")
+                raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
         if len(found) + len(regular) + len(waiting) > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files; give depends_on= "
@@ -108,7 +110,7 @@ def _is_stream(status: os.stat_result) -> bool:
     return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
-def side_files(path: str) -> list[str]:
+def companion_files(path: str) -> list[str]:
     """Return the companions that may be read with a file, such as a database's write-ahead log."""
     stem, suffix = os_path.splitext(path)
     if suffix in _COMPANIONS:
@@ -123,11 +125,11 @@ def status_of(path: str) -> os.stat_result | None:
         return None
 
 
-def states(paths: Iterable[str]) -> dict[str, bytes]:
+def read_states(paths: Iterable[str]) -> dict[str, bytes]:
     """Return the hash of the file at each path, or `DIRECTORY` or `ABSENT`.
 
     Raises:
-        NoValidator: A file cannot be hashed.
+        UncheckableInput: A file cannot be hashed.
     """
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
@@ -145,7 +147,7 @@ def states(paths: Iterable[str]) -> dict[str, bytes]:
     return found | hashes(regular)
 
 
-def outline(path: str) -> bytes:
+def hash_size_and_time(path: str) -> bytes:
     """Hash a file's size and modification time, in place of contents too costly to hash."""
     status = status_of(path)
     return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
@@ -165,7 +167,7 @@ class Listing(NamedTuple):
     pattern: str
 
     @classmethod
-    def of(cls, pattern: str, start: str) -> Listing:
+    def from_glob(cls, pattern: str, start: str) -> Listing:
         """Split a glob that is relative to ``start`` into its fixed directory and the rest."""
         directory, rest = os_path.split(pattern)
         while glob.has_magic(directory):
@@ -267,7 +269,7 @@ def working_directory() -> str:
         return ""
 
 
-def is_of_kernel(path: str) -> bool:
+def is_kernel_path(path: str) -> bool:
     return path.startswith(DEVICE_FOLDERS) and not path.startswith("/dev/shm/")
 
 
@@ -275,7 +277,7 @@ def is_of_system(path: str) -> bool:
     """Whether this absolute path belongs to the machine or its software."""
     if path.startswith(_MOUNTS) or is_in_adopted_package(path):
         return False
-    return is_of_kernel(path) or path.startswith(SOFTWARE_FOLDERS + _SOFTWARE)
+    return is_kernel_path(path) or path.startswith(SOFTWARE_FOLDERS + _SOFTWARE)
 
 
 def holds_software(start: str) -> bool:

@@ -27,7 +27,7 @@ from tiercluster.values.classes import attributes
 
 from .files import Listing, fits, holds_software, is_searchable
 from .folders import candidates, kind_of
-from .held_names import MAX_SEARCHED, held_strings, is_own_record, text_of
+from .value_strings import MAX_SEARCHED, held_strings, is_own_record, text_of
 
 MAX_PLACES: Final = 100  # directories in which each name is sought
 MAX_CLIMB: Final = 4  # directories above and below a path in which a name is sought
@@ -51,7 +51,7 @@ _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
 
 
 @dataclass
-class Names:
+class CallStrings:
     """The strings of one call, and the files and folders that they name.
 
     Attributes:
@@ -348,9 +348,11 @@ class Names:
         return [_inside(place, name) for place in self.places[:MAX_PLACES]]
 
     def _listings(self, pattern: str) -> list[Listing]:
-        found = [Listing.of(pattern.lstrip("/"), place) for place in self.places[1:MAX_PLACES]]
+        found = [
+            Listing.from_glob(pattern.lstrip("/"), place) for place in self.places[1:MAX_PLACES]
+        ]
         if not (pattern.startswith("**") and self._directories):  # spare the whole project
-            found.append(Listing.of(expanded(pattern), ""))
+            found.append(Listing.from_glob(expanded(pattern), ""))
         # Nothing is sought in the root: "/*.csv" is the end of a name.
         return [listing for listing in dict.fromkeys(found) if listing.directory.strip("/")]
 
@@ -389,11 +391,11 @@ class Names:
         starts = ["", *sorted(text for text in self.written if "/" in text and " " not in text)]
         return map("".join, islice(product(starts, sorted(self.given), suffixes), MAX_SEARCHED))
 
-    def variables(self) -> list[str]:
+    def possible_variables(self) -> list[str]:
         """Return the upper-case words in the call's strings, which may be environment variables."""
         return sorted({name for text in self.texts for name in _VARIABLE().findall(text)})
 
-    def spellings(self) -> set[str]:
+    def possible_names(self) -> set[str]:
         """Return the call's strings and paths, and the names that it may build from them.
 
         Arguments are filled into f-strings, and joined with suffixes. ``{}`` stands for an unknown

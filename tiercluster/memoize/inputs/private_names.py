@@ -16,8 +16,8 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
 
 from . import environment
-from .held_names import MAX_SEARCHED, text_of
-from .named_files import Names, expanded
+from .named_files import CallStrings, expanded
+from .value_strings import MAX_SEARCHED, text_of
 
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 
@@ -32,7 +32,7 @@ _URL_OR_DOCUMENT = lazy_pattern(r'\w\w:/|["\n]')  # as a path, a URL has lost it
 class Secrets:
     """The credentials among one call's strings and in the environment."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: CallStrings) -> None:
         self._names = names
 
     def are_in(self, name: str) -> bool:

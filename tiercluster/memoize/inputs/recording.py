@@ -22,9 +22,9 @@ from tiercluster.platforms.portable import system
 from . import environment, files
 from .file_rules import File, FileRules
 from .files import ABSENT, Listing
-from .held_names import MAX_SEARCHED, strings_in
-from .named_files import OF_DIRECTORY, Names, is_specific
-from .traces import HASHED, STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
+from .named_files import OF_DIRECTORY, CallStrings, is_specific
+from .traces import HASHED, STATE_BYTES, Input, InputChecker, Kind, Root, settings_digest
+from .value_strings import MAX_SEARCHED, strings_in
 from .watching import Reader, Watch
 
 MAX_SETTINGS: Final = 8  # opened files that are searched for the names of others, for a warning
@@ -62,7 +62,7 @@ class Recording:
     Args:
         watch: What Python was seen to use during the run.
         names: The call's strings.
-        surroundings: The function's checkout and options.
+        input_checker: The function's checkout and options.
         keyed: The paths that the call's key already covers.
 
     Attributes:
@@ -70,12 +70,12 @@ class Recording:
     """
 
     def __init__(
-        self, watch: Watch, names: Names, surroundings: Surroundings, keyed: Collection[str]
+        self, watch: Watch, names: CallStrings, input_checker: InputChecker, keyed: Collection[str]
     ) -> None:
         self._watch = watch
         self._names = names
-        self._surroundings = surroundings
-        self._rules = FileRules(watch, names, surroundings.project, keyed)
+        self._input_checker = input_checker
+        self._rules = FileRules(watch, names, input_checker.project, keyed)
         self._files = self._rules.files
         self._real = self._rules.path_of
         self._absolute = watch.absolute
@@ -113,13 +113,13 @@ class Recording:
 
     def _read_states(self) -> None:
         hashed = (self._absolute(file.name) for file in self._files.values() if file.kind in HASHED)
-        self._states = files.states(hashed)
+        self._states = files.read_states(hashed)
         for file in self._files.values():
             if file.kind not in HASHED:
                 self._states[self._absolute(file.name)] = self._state_of(file)
         # Only now: a change between this test and the hashing would go into the trace.
         for path, file in self._files.items():
-            if file.kind in (Kind.FILE, Kind.OUTLINE) and self._rules.has_changed(path):
+            if file.kind in (Kind.FILE, Kind.SIZE_AND_TIME) and self._rules.has_changed(path):
                 raise SerializationError(
                     f"the file {file.name} changed while it was running; if that cannot change the "
                     f"result, pass untracked=[{os_path.basename(file.name)!r}]"
@@ -182,7 +182,7 @@ class Recording:
 
     def _state_of(self, file: File) -> bytes:
         wanted = _input(file.kind, Root.NONE, self._absolute(file.name), file.pattern, ())
-        (state,) = self._surroundings.states([wanted])
+        (state,) = self._input_checker.states([wanted])
         if state is None:
             raise SerializationError(f"the {wanted.label} cannot be checked")
         return state
@@ -207,7 +207,7 @@ class Recording:
             return
         opened = self._rules.only_opened()
         for word in sorted({word for path in opened[:MAX_SETTINGS] for word in _paths_in(path)}):
-            name = next(Listing.of(word, "").scan(), "") if "*" in word else word
+            name = next(Listing.from_glob(word, "").scan(), "") if "*" in word else word
             if os_path.exists(name) and is_specific(name) and self._rules.has_overlooked(name):
                 yield word
 
@@ -236,7 +236,7 @@ class Recording:
             path = self._absolute(step)
             if self._real(path) == path or not is_specific(path):
                 return
-            if os_path.islink(path) and not self._surroundings.project.startswith(f"{path}/"):
+            if os_path.islink(path) and not self._input_checker.project.startswith(f"{path}/"):
                 yield step
 
     # --- the trace ------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class Recording:
                 states = map(environment.value_digest, values)
                 yield _input(Kind.VARIABLE, Root.NONE, name, "", states)
         if self._watch.copied is not None:
-            now = self._surroundings.settings()
+            now = self._input_checker.read_settings()
             earlier = now | {name: old for name, old in self._watch.replaced.items() if name in now}
             before = {name: value for name, value in earlier.items() if value is not None}
             yield _input(Kind.SETTINGS, Root.NONE, "", "", map(settings_digest, (now, before)))
@@ -284,10 +284,10 @@ class Recording:
         }
         uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
         if uses_any or len(found) < len(seen):
-            for name in self._names.variables():
+            for name in self._names.possible_variables():
                 if name in seen:
                     found[name] = seen[name].value
-                elif uses_any and name in self._names.texts and environment.may_be_named(name):
+                elif uses_any and name in self._names.texts and environment.may_be_setting(name):
                     found[name] = os.environ.get(name)
         return {name: found[name] for name in found if not self._watch.leaves_out(f"env:{name}")}
 
@@ -318,7 +318,7 @@ class Recording:
         # 1. /a/project/train.py reads `Path(__file__).parents[1] / "data.csv"`, so /a/data.csv.
         # 2. The same script in /b/project has the same key, but would read /b/data.csv.
         # 3. If only /a/data.csv were checked, it would get the result for that file.
-        project = self._surroundings.project
+        project = self._input_checker.project
         is_outside = project and os_path.isabs(name) and root is not Root.PROJECT
         may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
         if is_outside and may_move:
@@ -337,13 +337,13 @@ class Recording:
 
     @cached_property
     def _roots(self) -> list[tuple[Root, str]]:
-        project, home = map(self._surroundings.start_of, (Root.PROJECT, Root.HOME))
+        project, home = map(self._input_checker.start_of, (Root.PROJECT, Root.HOME))
         resolved = project and os_path.join(self._real(project), "")
         return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
 
     @cached_property
     def _paths_in_project(self) -> set[str]:
-        project = self._surroundings.project
+        project = self._input_checker.project
         return {path for path in self._names.paths if project and f"{path}/".startswith(project)}
 
     @cached_property

@@ -35,10 +35,10 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
 
 from . import doubles, environment, files
-from .depends_on import NoValidator
+from .depends_on import UncheckableInput
 from .files import Listing
 from .folders import Folder
-from .held_names import strings_in
+from .value_strings import strings_in
 from .watching import Reader, Watch, is_watched, watches_of_file, watches_of_variable
 
 STATE_BYTES: Final = 8
@@ -49,7 +49,7 @@ MAX_ITEMS: Final = 2**22  # CBOR items in a trace; an input takes about seven
 MAX_CAVEATS: Final = 1000
 MAX_ADVISORIES: Final = 256
 MAX_KEPT: Final = 256  # traces that are kept in their parsed form
-MAX_KEPT_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
+MAX_CACHED_TRACE_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
 SAMPLES: Final = 64  # sections of a large result that are searched for a path
 SAMPLE_BYTES: Final = 16 * 1024
 
@@ -59,7 +59,7 @@ class Kind(StrEnum):
 
     FILE = "file"
     OUTPUT = "output file"  # the run has written it
-    OUTLINE = "size or time of the file"  # see `files.outline`
+    SIZE_AND_TIME = "size or time of the file"  # see `files.hash_size_and_time`
     PRESENCE = "existence of"  # the run has only tested for the file
     LINK = "target of the link"  # the run has resolved it
     TREE = "files below"  # their names; see `Folder.state`
@@ -77,7 +77,7 @@ class Kind(StrEnum):
 
 HASHED: Final = (Kind.FILE, Kind.OUTPUT)
 ON_DISK: Final = frozenset(
-    (*HASHED, Kind.OUTLINE, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
+    (*HASHED, Kind.SIZE_AND_TIME, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
 )
 
 
@@ -148,7 +148,9 @@ def version_input(kind: Kind, package: str) -> Input:
 def double_inputs() -> tuple[Input, ...]:
     """Return the test doubles that are in place, as inputs."""
     names = map(os.fsencode, sorted(doubles.in_place()))
-    return tuple(ANYWHERE.as_it_is(Input(Kind.DOUBLE, Root.NONE, name)) for name in names)
+    return tuple(
+        DEFAULT_CHECKER.with_current_state(Input(Kind.DOUBLE, Root.NONE, name)) for name in names
+    )
 
 
 def _can_import(package: str) -> bool:
@@ -184,7 +186,7 @@ class Trace:
             if advisory.kind not in (Kind.LIBRARY, Kind.SECRET):
                 raise ValueError(f"a {advisory.kind} is no advisory")
 
-    def packed(self) -> bytes:
+    def pack(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.
 
         A trace is stored with a cached result, and lists the files and environment variables that
@@ -205,13 +207,13 @@ class Trace:
         return data
 
 
-def unpacked(data: bytes) -> Trace | None:
+def unpack_trace(data: bytes) -> Trace | None:
     """Parse a packed trace; None if it is malformed or from another release.
 
     A trace is stored with a cached result, and lists the files and environment variables that were
     read to compute it.
     """
-    return _kept(data) if len(data) <= MAX_KEPT_BYTES else _parsed(data)
+    return _kept(data) if len(data) <= MAX_CACHED_TRACE_BYTES else _parsed(data)
 
 
 def _parsed(data: bytes) -> Trace | None:
@@ -227,11 +229,11 @@ _kept = lru_cache(MAX_KEPT)(_parsed)
 
 @lru_cache(2)  # the items of a batch mostly have the same, and each is extended at most twice
 def _extended(data: bytes, inputs: tuple[Input, ...], place: bytes) -> bytes:
-    trace = unpacked(data) or Trace()
-    return replace(trace, inputs=(*trace.inputs, *inputs), place=place).packed()
+    trace = unpack_trace(data) or Trace()
+    return replace(trace, inputs=(*trace.inputs, *inputs), place=place).pack()
 
 
-class Surroundings(NamedTuple):
+class InputChecker(NamedTuple):
     """Checks whether the inputs recorded with cached results are unchanged in this process.
 
     Attributes:
@@ -244,16 +246,16 @@ class Surroundings(NamedTuple):
 
     project: str
     untracked: Collection[str]
-    settings: Callable[[], dict[str, str]]
+    read_settings: Callable[[], dict[str, str]]
     of_global: Callable[[str], bytes | None] = lambda _: None
-    secret: Callable[[Input], bytes | None] = lambda _: None
+    hash_secret: Callable[[Input], bytes | None] = lambda _: None
 
-    def place(self) -> bytes:
+    def location_hash(self) -> bytes:
         """Return a hash of the host, checkout and working directory, which tells writers apart."""
         directories = map(os.fsencode, (self.project, files.working_directory()))
         return digest_of([host_name(), *directories])[:STATE_BYTES]
 
-    def spellings(self) -> frozenset[str]:
+    def private_path_prefixes(self) -> frozenset[str]:
         """Return the path prefixes that are specific to this user or checkout of the project.
 
         Those are the paths in the home, in the checkout, and in the directories beside or above
@@ -262,22 +264,24 @@ class Surroundings(NamedTuple):
         """
         return _own_starts(self.project, self.start_of(Root.HOME))
 
-    def tied(self, data: bytes) -> bytes:
+    def tie_to_checkout(self, data: bytes) -> bytes:
         """Add the checkout's location to a result's serialized inputs, so other checkouts miss.
 
         This is for a result that contains a path in the checkout. Cache keys have such paths in
         relative form, so a colleague would otherwise get the result, and go on to use the files of
         this checkout.
         """
-        return self.extended(data, (self.as_it_is(Input(Kind.CHECKOUT, Root.NONE, b"")),))
+        return self.add_inputs(
+            data, (self.with_current_state(Input(Kind.CHECKOUT, Root.NONE, b"")),)
+        )
 
-    def extended(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
+    def add_inputs(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
         """Add inputs to a serialized trace, which may be empty, and serialize it again.
 
         A trace is stored with a cached result, and lists the files and environment variables that
         were read to compute it.
         """
-        return _extended(data, inputs, self.place())
+        return _extended(data, inputs, self.location_hash())
 
     def untracked_by(self, thing: str) -> str:
         """Return the pattern in the ``untracked`` option that excludes an input; else empty.
@@ -301,7 +305,7 @@ class Surroundings(NamedTuple):
             for whole in map(os_path.normpath, wholes)
         )
 
-    def changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
+    def find_changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
         """Return the inputs that have changed since a cached result was computed.
 
         Args:
@@ -312,10 +316,10 @@ class Surroundings(NamedTuple):
             recorded
             for recorded, state in zip(inputs, self.states(inputs), strict=True)
             if (if_unknown if state is None else state not in recorded.states)
-            if not self._is_left_out(recorded)
+            if not self.is_untracked(recorded)
         ]
 
-    def as_it_is(self, wanted: Input) -> Input:
+    def with_current_state(self, wanted: Input) -> Input:
         """Return a copy of an input, such as a file, with the hash of its current state."""
         (state,) = self.states([wanted])
         return replace(wanted, states=() if state is None else (state,))
@@ -324,8 +328,8 @@ class Surroundings(NamedTuple):
         """Return the present state of each input, or None if it is unknown. This reads files."""
         hashes: dict[str, bytes] = {}
         if paths := [self.path_of(file) for file in inputs if file.kind in HASHED]:
-            with suppress(NoValidator):
-                hashes = files.states(paths)  # together, since they are hashed in parallel
+            with suppress(UncheckableInput):
+                hashes = files.read_states(paths)  # together, since they are hashed in parallel
         found = [self._state(wanted, hashes) for wanted in inputs]
         return [state and state[:STATE_BYTES] for state in found]
 
@@ -334,8 +338,8 @@ class Surroundings(NamedTuple):
         match wanted.kind:
             case Kind.FILE | Kind.OUTPUT:
                 state = hashes.get(self.path_of(wanted))
-            case Kind.OUTLINE:
-                state = files.outline(self.path_of(wanted))
+            case Kind.SIZE_AND_TIME:
+                state = files.hash_size_and_time(self.path_of(wanted))
             case Kind.PRESENCE:
                 state = files.presence(self.path_of(wanted))
             case Kind.LINK:
@@ -350,7 +354,7 @@ class Surroundings(NamedTuple):
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:
-                state = settings_digest(self.settings())
+                state = settings_digest(self.read_settings())
             case Kind.CHECKOUT:
                 state = digest_of([self.project, self.start_of(Root.HOME)])
             case Kind.DOUBLE:
@@ -362,7 +366,7 @@ class Surroundings(NamedTuple):
             case Kind.LIBRARY:
                 state = digest_of(version) if (version := wanted.present_version()) else None
             case Kind.SECRET:
-                state = self.secret(wanted)
+                state = self.hash_secret(wanted)
             case _:
                 assert_never(wanted.kind)
         return state
@@ -373,7 +377,7 @@ class Surroundings(NamedTuple):
         project = self.project and os_path.join(os_path.realpath(self.project), "")
         return digest_of(portable_path(os_path.realpath(link), project))
 
-    def _is_left_out(self, recorded: Input) -> bool:
+    def is_untracked(self, recorded: Input) -> bool:
         """Return whether the function's ``untracked`` option now excludes a recorded input.
 
         The user may have extended the option since the result was stored.
@@ -396,7 +400,7 @@ class Surroundings(NamedTuple):
     def _listing(self, recorded: Input) -> Listing:
         return Listing(self.path_of(recorded), os.fsdecode(recorded.pattern))
 
-    def pass_on(self, inputs: Sequence[Input]) -> None:
+    def report_to_callers(self, inputs: Sequence[Input]) -> None:
         """Report these inputs to the cached functions that are running around this call."""
         if not is_watched():
             return
@@ -408,7 +412,7 @@ class Surroundings(NamedTuple):
 
     def _note(self, watch: Watch, recorded: Input, name: str) -> None:
         match recorded.kind:
-            case Kind.FILE | Kind.OUTLINE:
+            case Kind.FILE | Kind.SIZE_AND_TIME:
                 watch.note_read(name, Reader.USER)
             case Kind.OUTPUT:
                 watch.note_write(name, Reader.USER)
@@ -432,7 +436,7 @@ class Surroundings(NamedTuple):
                 assert_never(recorded.kind)
 
 
-ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
+DEFAULT_CHECKER: Final = InputChecker("", frozenset(), dict)  # without a checkout or options
 
 
 @lru_cache(MAX_KEPT)
@@ -445,7 +449,7 @@ def _own_starts(project: str, home: str) -> frozenset[str]:
     return frozenset(text for start in starts - {"/"} for text in spellings_of(start))
 
 
-def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
+def contains_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
     """Return whether a result contains a path that begins with one of the prefixes ``starts``.
 
     This searches the strings in ``value``, and samples of its serialized form in ``buffers``.

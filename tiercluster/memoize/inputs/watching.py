@@ -365,7 +365,7 @@ def _watches_of(thing: str) -> Iterator[Watch]:
     return takewhile(lambda watch: not watch.leaves_out(thing), _watches())
 
 
-def note_files(names: Sequence[str]) -> None:
+def record_files(names: Sequence[str]) -> None:
     """Record files as inputs of all the cached functions that are running around this call.
 
     If a nested cached call is a hit, it opens no files, but its callers still depend on them.
@@ -377,7 +377,7 @@ def note_files(names: Sequence[str]) -> None:
             watch.note_read(name, Reader.USER)
 
 
-def note_advisories(advisories: Sequence[Any]) -> None:
+def record_advisories(advisories: Sequence[Any]) -> None:
     """Record a nested cached call's libraries and secrets for the cached functions around it."""
     for watch in _watches():
         watch.advisories.update(dict.fromkeys(advisories))
@@ -516,11 +516,11 @@ def _on_listdir(frame: FrameType, path: Any) -> None:
 
 
 def _on_glob(frame: FrameType, pattern: Any, recursive: bool, root: Any, dir_fd: object) -> None:
-    _note_listing(frame, Listing.of(os.fsdecode(pattern), os.fsdecode(root or "")))
+    _note_listing(frame, Listing.from_glob(os.fsdecode(pattern), os.fsdecode(root or "")))
 
 
 def _on_path_glob(frame: FrameType, directory: Any, pattern: Any) -> None:
-    _note_listing(frame, Listing.of(os.fspath(pattern), os.fspath(directory)))
+    _note_listing(frame, Listing.from_glob(os.fspath(pattern), os.fspath(directory)))
 
 
 def _on_path_rglob(frame: FrameType, directory: Any, pattern: Any) -> None:

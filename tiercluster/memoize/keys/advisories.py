@@ -25,12 +25,12 @@ from tiercluster.memoize.inputs.traces import (
     MAX_ADVISORIES,
     STATE_BYTES,
     Input,
+    InputChecker,
     Kind,
     Root,
-    Surroundings,
     version_input,
 )
-from tiercluster.memoize.inputs.watching import is_watched, note_advisories
+from tiercluster.memoize.inputs.watching import is_watched, record_advisories
 
 from .default_keys import Call
 
@@ -46,9 +46,9 @@ _OLDER = "returned a result from before a change of {}"
 class Advisories:
     """Records and compares the libraries and secrets of one function."""
 
-    def __init__(self, function: str, surroundings: Surroundings) -> None:
+    def __init__(self, function: str, input_checker: InputChecker) -> None:
         self._recompute = f"To recompute, call {function.rpartition('.')[2]}.clear()"
-        self._surroundings = surroundings
+        self._input_checker = input_checker
         self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
 
     def of_run(
@@ -82,8 +82,8 @@ class Advisories:
         user's guessable secret, whose hash only that user can compute.
         """
         held = call.secrets if call else {}
-        surroundings = self._surroundings._replace(secret=partial(_present_secret, held))
-        return surroundings.changed(advisories, if_unknown=False)
+        input_checker = self._input_checker._replace(hash_secret=partial(_present_secret, held))
+        return input_checker.find_changed(advisories, if_unknown=False)
 
     def caveat(self, changed: Input) -> Caveat:
         """Return the warning that a library or secret has changed since a result was computed."""
@@ -98,12 +98,12 @@ class Advisories:
         Those functions are running around this call, and their results inherit the dependencies.
         """
         if is_watched():
-            note_advisories(list(filter(self._concerns_callers, advisories)))
+            record_advisories(list(filter(self._concerns_callers, advisories)))
 
     def _concerns_callers(self, advisory: Input) -> bool:
         # To a caller, a name such as ``api_key`` may mean the key of another client.
         is_global = advisory.kind is Kind.LIBRARY or os.fsdecode(advisory.name) in os.environ
-        return is_global and not self._surroundings.untracked_by(advisory.option)
+        return is_global and not self._input_checker.is_untracked(advisory)
 
 
 def _versions_of(modules: frozenset[str]) -> Iterator[Input]:

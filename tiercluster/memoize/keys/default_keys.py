@@ -58,10 +58,10 @@ from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
-from tiercluster.memoize.inputs.depends_on import Dependency, Outside
-from tiercluster.memoize.inputs.held_names import strings_in
-from tiercluster.memoize.inputs.named_files import Names
-from tiercluster.memoize.inputs.traces import Surroundings
+from tiercluster.memoize.inputs.depends_on import Dependency, DependsOn
+from tiercluster.memoize.inputs.named_files import CallStrings
+from tiercluster.memoize.inputs.traces import InputChecker
+from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.inputs.watching import LOADED_BY_RUNS, Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import as_function, import_ahead, module_and_path
@@ -282,7 +282,7 @@ def tracking_of(
         isinstance(kind, type) and callable(how) for kind, how in hash_by.items()
     ):
         raise TypeError(f"hash_by must map classes to functions, not {hash_by!r}")
-    outside = Outside(depends_on, Parameters(function, ()).names) if depends_on else None
+    outside = DependsOn(depends_on, Parameters(function, ()).names) if depends_on else None
     return Tracking(frozenset(untracked), dict(hash_by), frozenset(ignore), outside)
 
 
@@ -298,7 +298,7 @@ class DefaultKeys:
     Attributes:
         function: The user's function.
         options: The fingerprints of the decorator's options that are part of the version.
-        surroundings: Checks whether the inputs recorded with a result are unchanged here.
+        input_checker: Checks whether the inputs recorded with a result are unchanged here.
         has_variants: Always True: a call may have several results (`calls/variants.py`).
         has_outdated: Whether a read has found a result whose inputs had changed. Misses then also
             try the other results that are stored for the same call.
@@ -328,7 +328,7 @@ class DefaultKeys:
         inner = innermost(function)
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
-        self.surroundings = Surroundings(self._checkout, tracking.untracked, dict)
+        self.input_checker = InputChecker(self._checkout, tracking.untracked, dict)
         self.has_variants = True
         self.has_outdated = False
         self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
@@ -367,13 +367,13 @@ class DefaultKeys:
         """Return the hash of each function, global and option in a call's code version, by name."""
         return {**self.options, **call.reaches[0].symbols}
 
-    def surroundings_of(self, call: Call) -> Surroundings:
+    def input_checker_for(self, call: Call) -> InputChecker:
         """Return the object that checks whether the recorded inputs of this call have changed.
 
-        Unlike `surroundings`, it knows which environment variables the call's code names.
+        Unlike `input_checker`, it knows which environment variables the call's code names.
         """
         settings = partial(self._settings, call)
-        return Surroundings(self._checkout, self._tracking.untracked, settings, self._hash_global)
+        return InputChecker(self._checkout, self._tracking.untracked, settings, self._hash_global)
 
     def _hash_global(self, qualified: str) -> bytes:
         """Return the hash of a global or a class attribute, given its dotted name."""
@@ -445,7 +445,7 @@ class DefaultKeys:
             if name in self._tracking.ignored or issubclass(type(value), hashed)
         )
 
-    def names_of(self, call: Call, others: Sequence[Any]) -> Names:
+    def names_of(self, call: Call, others: Sequence[Any]) -> CallStrings:
         """Collect the strings and paths in a call's code and arguments that may name files.
 
         Args:
@@ -461,7 +461,7 @@ class DefaultKeys:
         written.update(path for path in call.absent if "*" in path or path[:1] == "~")
         values = (*others, *(argument.value for argument in call.arguments))
         given = {text for value in values for text in strings_in(value)}
-        return Names(
+        return CallStrings(
             codes=[function.__code__ for reach in call.reaches for function in reach.functions],
             libraries=set().union(*map(attrgetter("spoken"), call.reaches)),
             words=set().union(*map(attrgetter("words"), call.reaches)),
@@ -534,7 +534,7 @@ class DefaultKeys:
         """Add the files and URLs to the call's key, and return the call. This blocks.
 
         Raises:
-            NoValidator: A URL cannot be checked for changes.
+            UncheckableInput: A URL cannot be checked for changes.
         """
         began = cpu_time()
         inputs = dict(call.inputs)
@@ -551,7 +551,7 @@ class DefaultKeys:
             for label, validator in outside.validators():
                 inputs[str(labels.label_for(object(), label))] = digest_of(validator)
         for path, with_directories in paths.items():
-            held = files.contents(path, with_directories=with_directories)
+            held = files.hash_contents(path, with_directories=with_directories)
             below = sorted((name[len(path) :], digest) for name, digest in held.items())
             inputs[self._file_label(path)] = digest_of(below)
             found |= held
@@ -1109,7 +1109,7 @@ def _time_of(function: Callable[..., object], *args: object) -> float:
     return cpu_time() - began
 
 
-def _outsides(call: Call) -> Iterable[Outside]:
+def _outsides(call: Call) -> Iterable[DependsOn]:
     return dict.fromkeys(outside for reach in call.reaches for outside in reach.outsides)
 
 

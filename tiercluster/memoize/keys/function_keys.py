@@ -25,7 +25,7 @@ from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import VARIADIC, innermost, signature_of
 from tiercluster.memoize.code.projects import Home
-from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
+from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, InputChecker
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.operations.globs import escaped
 from tiercluster.operations.selectors import KeyPattern
@@ -134,7 +134,7 @@ class FunctionKeys:
             arguments = self._arguments_for([key] if isinstance(key, str) else [])
             self.scheme = CustomKeys(self.name, key, arguments, self._suffix)
             self.template = self.scheme.template
-        self.advisories = Advisories(self.name, self.scheme.surroundings)
+        self.advisories = Advisories(self.name, self.scheme.input_checker)
         self.pattern = self.template.pattern(self._suffix) if self.template else None
         self.own_tag = None if key is None or self.pattern else own_tag_of(self.name)
         checked_tags(self._with_own_tag(self._tags))
@@ -197,7 +197,7 @@ class CustomKeys:
 
     has_variants = False
     has_outdated = False
-    surroundings = ANYWHERE
+    input_checker = DEFAULT_CHECKER
 
     def __init__(
         self, name: str, key: str | Callable[..., Key], arguments: _TemplateArguments, suffix: str
@@ -233,8 +233,8 @@ class CustomKeys:
         except SerializationError:
             return False
 
-    def surroundings_of(self, call: Call) -> Surroundings:
-        return self.surroundings
+    def input_checker_for(self, call: Call) -> InputChecker:
+        return self.input_checker
 
     def complete(self, call: Call) -> Call:
         return call

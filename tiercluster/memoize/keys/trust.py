@@ -37,13 +37,13 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
 from tiercluster.memoize.inputs.traces import (
-    MAX_KEPT_BYTES,
+    MAX_CACHED_TRACE_BYTES,
     ON_DISK,
     SIGNATURE_BYTES,
     Input,
     Kind,
     Trace,
-    unpacked,
+    unpack_trace,
 )
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.platforms.paths import is_remote, os_path
@@ -62,7 +62,7 @@ MAX_REPEATS: Final = 8  # how often a trace may list one file or listing, under 
 _OF_PROCESS = secrets.token_bytes()  # the signing key if none can be kept on the disk
 # Any trace may check the version of Python, which default keys reveal anyway.
 _OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())
-_OF_FILES = (Kind.FILE, Kind.OUTLINE)
+_OF_FILES = (Kind.FILE, Kind.SIZE_AND_TIME)
 # The standard library reads these public tables for the user's code.
 _TIME_ZONES = tuple(os_path.join(directory, "") for directory in zoneinfo.TZPATH)
 _MEDIA_TYPES = re.compile(r"/etc/(\w+/)?mime\.types")
@@ -114,15 +114,15 @@ class Trust:
         are running around this call.
         """
         scheme = self._keys.scheme
-        if (trace := unpacked(data[:-SIGNATURE_BYTES])) is None:
+        if (trace := unpack_trace(data[:-SIGNATURE_BYTES])) is None:
             return False
         if trace.inputs:
             if not (yield from self._holds(encoded_key, data, trace)):
                 scheme.has_outdated = scheme.has_variants
                 return False
-            scheme.surroundings.pass_on(trace.inputs)
+            scheme.input_checker.report_to_callers(trace.inputs)
         for caveat in trace.caveats:
-            if caveat.name not in scheme.surroundings.untracked:
+            if caveat.name not in scheme.input_checker.untracked:
                 self._keys.caveats.add(caveat)
         if trace.advisories:
             self._advise(encoded_key, trace.advisories)
@@ -171,7 +171,7 @@ class Trust:
         if not self._is_signed(call, data) and (refused := self._refused(call, trace.inputs)):
             return [f"{refused.label} (unchecked: the writer does not share your {VARIABLE})"]
         began = cpu_time()
-        changed = self._keys.scheme.surroundings_of(call).changed(trace.inputs)
+        changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - began)
         return list(dict.fromkeys(recorded.change for recorded in changed))
 
@@ -182,7 +182,7 @@ class Trust:
         the reader's own call does not name.
         """
         if trace.inputs == self._usual_versions:
-            return not self._keys.scheme.surroundings.changed(trace.inputs)
+            return not self._keys.scheme.input_checker.find_changed(trace.inputs)
         if (call := self._call_at(encoded_key)) is None:
             return False
         check = partial(self.objections, call, data, trace)
@@ -249,7 +249,7 @@ def _without_inputs(packed: bytes) -> Trace | None:
     A trace is stored with a cached result, and lists the files and environment variables that were
     read to compute it. A trace without such inputs holds only what is needed for warnings.
     """
-    trace = unpacked(packed) if len(packed) <= MAX_KEPT_BYTES else None
+    trace = unpack_trace(packed) if len(packed) <= MAX_CACHED_TRACE_BYTES else None
     return trace if trace and not trace.inputs else None
 
 
@@ -276,15 +276,15 @@ class _Named:
     """
 
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
-        self._surroundings = default.surroundings_of(call)
+        self._input_checker = default.input_checker_for(call)
         self._inputs = inputs
         self._names = default.names_of(call, ())
         variables = (recorded for recorded in inputs if recorded.kind is Kind.VARIABLE)
         asked = {os.fsdecode(variable.name) for variable in variables}
         self._variables = self._named_among(asked) if asked else asked
-        if settings := list(filter(environment.may_be_named, self._variables)):
+        if settings := list(filter(environment.may_be_setting, self._variables)):
             self._names = default.names_of(call, list(map(os.getenv, settings)))
-        self._spellings = self._names.spellings()
+        self._spellings = self._names.possible_names()
         # As in the command "sort data/a.txt".
         words = [word for text in self._spellings for word in text.split()]
         self._spellings.update(word for word in words if "." in word)
@@ -305,7 +305,7 @@ class _Named:
         ):
             return False
         match recorded.kind:
-            case Kind.FILE | Kind.OUTPUT | Kind.OUTLINE | Kind.PRESENCE | Kind.LINK:
+            case Kind.FILE | Kind.OUTPUT | Kind.SIZE_AND_TIME | Kind.PRESENCE | Kind.LINK:
                 return (
                     not recorded.pattern and self._allows_file(recorded) and self._count(recorded)
                 )
@@ -337,20 +337,20 @@ class _Named:
         Files are counted by inode, so that an untrusted writer cannot make the reader check the
         same file over and over under different names.
         """
-        if (status := files.status_of(self._surroundings.path_of(recorded))) is None:
+        if (status := files.status_of(self._input_checker.path_of(recorded))) is None:
             return True
         work = status.st_dev, status.st_ino, recorded.pattern
         self._repeats[work] += 1
         return self._repeats[work] <= MAX_REPEATS
 
     def _named_among(self, variables: set[str]) -> set[str]:
-        named = {*map(str.upper, self._names.spellings()), *self._names.variables()}
-        named.update(map(str.upper, self._surroundings.settings()))
+        named = {*map(str.upper, self._names.possible_names()), *self._names.possible_variables()}
+        named.update(map(str.upper, self._input_checker.read_settings()))
         return {
             name
             for name in variables
             if name.upper() in named
-            or environment.OF_PYTHON.fullmatch(name)
+            or environment.READ_BY_PYTHON.fullmatch(name)
             or self._is_of_client(name)
             if not is_secret(name, os.getenv(name))
         }
@@ -402,11 +402,11 @@ class _Named:
         ``private/../data``, which would reveal whether the first directory exists.
         """
         name = os.fsdecode(recorded.name)
-        whole = os_path.join(files.working_directory(), self._surroundings.path_of(recorded))
+        whole = os_path.join(files.working_directory(), self._input_checker.path_of(recorded))
         path = os_path.normpath(re.sub("^/+", "/", whole))
         is_normal = "\0" not in name and name in ("", os_path.normpath(name))
         is_direct = is_normal and not is_remote(name)
-        return path if is_direct and not files.is_of_kernel(f"{path}/") else ""
+        return path if is_direct and not files.is_kernel_path(f"{path}/") else ""
 
     def _is_named(self, recorded: Input, path: str) -> bool:
         """Return whether the call's strings mention a path, or a directory that contains it.
@@ -429,14 +429,14 @@ class _Named:
 
     @cached_property
     def _patterns(self) -> set[str]:
-        found = {Listing.of(text, "").pattern for text in self._spellings} | {"*"}
+        found = {Listing.from_glob(text, "").pattern for text in self._spellings} | {"*"}
         return {glob for glob in found if glob.count("/") < MAX_DEPTH and os.pardir not in glob}
 
     @cached_property
     def _side_files(self) -> set[str]:
         """The companions, such as write-ahead logs, of the files recorded with the result."""
         paths = (self._path_of(recorded) for recorded in self._inputs if recorded.kind in _OF_FILES)
-        return {side for path in paths for side in files.side_files(path)}
+        return {side for path in paths for side in files.companion_files(path)}
 
 
 def _holds_home(directory: str) -> bool:

@@ -28,7 +28,7 @@ from tiercluster.memoize.code.libraries import PYTHON, is_library
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.outputs import named_outputs
-from tiercluster.memoize.inputs.traces import ANYWHERE, Input, Kind, Root, version_input
+from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
@@ -245,8 +245,8 @@ def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:
     names = filterfalse(is_remote, filter(may_name_file, _strings_in(dump.texts)))
     for path in named_outputs(names, partial(_has_changed, since)):
         # Hashing a file here would block an event loop.
-        kind = Kind.FILE if os_path.isdir(path) else Kind.OUTLINE
-        yield ANYWHERE.as_it_is(Input(kind, Root.NONE, os.fsencode(path)))
+        kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
+        yield DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
 
 
 def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:

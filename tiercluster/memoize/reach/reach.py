@@ -62,8 +62,8 @@ from tiercluster.memoize.hashing.labels import Labels, MergingLabels
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hashing.states import peek_attribute
-from tiercluster.memoize.inputs.depends_on import Outside
-from tiercluster.memoize.inputs.held_names import held_strings, strings_in
+from tiercluster.memoize.inputs.depends_on import DependsOn
+from tiercluster.memoize.inputs.value_strings import held_strings, strings_in
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.allowed import is_special
@@ -164,7 +164,7 @@ class Tracking(NamedTuple):
     untracked: frozenset[str] = frozenset()
     hash_by: HashBy = {}
     ignored: frozenset[str] = frozenset()
-    outside: Outside | None = None
+    outside: DependsOn | None = None
     introspected: frozenset[str] = frozenset()
     function: str = ""
 
@@ -458,7 +458,7 @@ class Reach:
     delegated: set[str] = field(default_factory=set)
     sources: set[str] = field(default_factory=set)
     importers: set[str] = field(default_factory=set)
-    outsides: list[Outside] = field(default_factory=list)
+    outsides: list[DependsOn] = field(default_factory=list)
     warnings: list[Caveat] = field(default_factory=list)
     computed_imports: list[Caveat] = field(default_factory=list)
     unseen_defaults: dict[str, Caveat] = field(default_factory=dict)

@@ -39,7 +39,7 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import peek_attribute
-from tiercluster.memoize.inputs.held_names import strings_in
+from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
