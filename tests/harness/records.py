@@ -10,5 +10,5 @@ from tiercluster.values.serialization import RAW
 
 
 def put_record(api: Api, function: str, record: Record, flags: int = 0) -> Procedure[int]:
-    key, value, ttl_s = Catalog(api, f"{function}:").attachment(record)
+    key, value, ttl_s = Catalog(api, f"{function}:").attachment_for(record)
     return api.put_entry(key, ttl_s, RAW | flags, value)

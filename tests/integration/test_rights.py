@@ -218,7 +218,7 @@ def test_a_record_in_the_catalog_cannot_speak_for_another_namespace(cluster: Clu
     with cluster.of("ci", "ci") as ci:
         run = runner_of(ci)
         [listed] = run(Listing(api_of(ci.namespaced("team"))).functions())
-        forged = replace(run(listed.catalog.records())[0], version="0" * 16, stored_at=2.0**39)
+        forged = replace(run(listed.catalog.read_records())[0], version="0" * 16, stored_at=2.0**39)
         run(put_record(api_of(ci), "f", forged))
     assert cluster.cli("functions", "--prune", "--json").json == {"deleted": 0}
 

@@ -19,7 +19,7 @@ import click
 from tiercluster.calls.files import NotBytes
 from tiercluster.calls.results import Item
 from tiercluster.client.client import Client
-from tiercluster.memoize.catalog.reports import visible
+from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.values.allowed import is_scalar
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -397,7 +397,7 @@ def _key_line(key: str) -> bytes:
 
     A terminal would interpret the control characters in a key.
     """
-    return encode_text(visible(key) if sys.stdout.isatty() else key)
+    return encode_text(escape_unprintable(key) if sys.stdout.isatty() else key)
 
 
 @click.command()

@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 
 from tiercluster import errors
-from tiercluster.memoize.catalog.reports import visible
+from tiercluster.memoize.catalog.reports import escape_unprintable
 
 from .addresses import DEFAULT_CLUSTER
 
@@ -109,4 +109,4 @@ def one_line(text: str) -> str:
 
     Scripts and log collectors read messages by line, and a message may quote an untrusted value.
     """
-    return visible(" ".join(text.split()))
+    return escape_unprintable(" ".join(text.split()))

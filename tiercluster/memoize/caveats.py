@@ -14,7 +14,7 @@ from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abri
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 
-from .catalog.reports import visible
+from .catalog.reports import escape_unprintable
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
@@ -53,7 +53,7 @@ class Caveats:
     """
 
     def __init__(self, function: str, source: object) -> None:
-        self.function = abridged(visible(function), MAX_TITLE_CHARS)
+        self.function = abridged(escape_unprintable(function), MAX_TITLE_CHARS)
         self._source = source
         self._pending: list[Caveat] = []
 
@@ -111,13 +111,13 @@ def _fitted(kinds: Sequence[_Kind], room: int) -> str:
     for named in range(MAX_SUBJECTS, 0, -1):
         if len(text := _text(kinds, named)) <= room:
             return text
-    subject = visible(kinds[0][0].subject)
+    subject = escape_unprintable(kinds[0][0].subject)
     left = max(len(subject) - (len(text) - room), MIN_SUBJECT_CHARS)
     return abridged(text.replace(subject, abridged(subject, left), 1), room)
 
 
 def _text(kinds: Sequence[_Kind], named: int = MAX_SUBJECTS) -> str:
-    return visible(". It also ".join(_sentence(kind, named) for kind in kinds))
+    return escape_unprintable(". It also ".join(_sentence(kind, named) for kind in kinds))
 
 
 def _sentence(kind: _Kind, named: int) -> str:

@@ -43,7 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
         decorate = tiercluster.local(config.option.store, timeout=60).cached
         # The classes are patched, so that the tests get the very objects that a user would.
         tiercluster.CachedFunction.__call__ = recorder.recorded(tiercluster.CachedFunction.__call__)
-        Hits.note = recorder.counted(Hits.note)
+        Hits.add = recorder.counted(Hits.add)
     for module in config.option.functions_of:
         for name, function in list(public_functions(module)):
             replace(module, name, decorate(function))

@@ -13,6 +13,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.entry_keys import CatalogKeys
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Compute, Procedure
 
@@ -62,7 +63,8 @@ class Caller:
 
     def report_hit(self) -> None:
         self.cached()
-        assert self.run(catalog.note_uses([(":f:", "1")], persist=True)) is None
+        last_use_key = CatalogKeys(b"", ":f:").last_use("1")
+        assert self.run(catalog.record_last_uses([last_use_key], persist=True)) is None
 
     def run(self, call: Procedure[Any]) -> Any:
         return self.cluster.call(self._computing(call))

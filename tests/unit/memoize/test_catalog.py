@@ -26,7 +26,7 @@ from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import cached_calls
 from tiercluster.memoize.catalog import catalog, hits, listings, reports
-from tiercluster.memoize.catalog.listings import is_named
+from tiercluster.memoize.catalog.listings import matches_name
 from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.node.workers import functions_page
 from tiercluster.operations import steps
@@ -179,7 +179,7 @@ def test_hits_and_time_saved_add_up_over_clients(
     def figures() -> list[tuple[int, float]]:
         return [(one.hits, one.saved_s) for one in cache.functions()]
 
-    monkeypatch.setattr(hits, "MAX_PRICED", 2)
+    monkeypatch.setattr(hits, "MAX_COUNTED_KEYS", 2)
     for step_s in (0.75, 0.25):  # what a run takes, and then a hit
         monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, step_s).__next__)
         list(map(cache.cached(same), [1, 2, 3]))
@@ -236,7 +236,7 @@ def test_beyond_its_limits_an_explanation_is_less_exact(
     project: Project, monkeypatch: Patch
 ) -> None:
     monkeypatch.setattr(catalog, "MAX_SYMBOLS", 1)
-    monkeypatch.setattr(catalog, "MAX_MARKED", 1)
+    monkeypatch.setattr(catalog, "MAX_TOMBSTONES", 1)
     app = project.load(APP)
     app.f(1), app.f(2)
     app.RATES[0] += 1
@@ -296,7 +296,7 @@ def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Cl
 def test_a_limited_listing_checks_only_the_largest_functions(
     cache: Client, monkeypatch: Patch
 ) -> None:
-    monkeypatch.setattr(listings, "MAX_CHECKED", 1)
+    monkeypatch.setattr(listings, "MAX_LISTED_FUNCTIONS", 1)
     cache.cached(lambda: b"x")()
     cache.cached(lambda: b"x" * 99)()
     found, is_partial = runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100))
@@ -349,7 +349,7 @@ def forge(cache: Client, **changes: Any) -> None:
     """Store a changed copy of a record, under the key that the changed one would have."""
     run, api = runner_of(cache), api_of(cache)
     (listed,) = run(listings.Listing(api).functions())
-    forged = replace(run(listed.catalog.records())[0], **changes)
+    forged = replace(run(listed.catalog.read_records())[0], **changes)
     run(put_record(api, forged.function, forged))
 
 
@@ -415,4 +415,4 @@ def test_a_listed_name_has_its_hash_only_if_another_would_look_the_same() -> Non
     shown = [line.split()[0] for line in repr(table).splitlines()[1:]]
     assert shown == ["__main__.f@a.py", "shop.<lambda>", *twins]
     for name, label in zip(names, shown, strict=True):
-        assert [full for full in names if is_named(full, label)] == [name]
+        assert [full for full in names if matches_name(full, label)] == [name]

@@ -13,7 +13,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.catalog import catalog, listings
 from tiercluster.memoize.catalog.listings import Listing
-from tiercluster.memoize.catalog.records import claimed_time
+from tiercluster.memoize.catalog.records import unverified_stored_at
 
 COUNT = 8
 
@@ -25,8 +25,8 @@ def zeros(size_bytes: int) -> bytes:
 @pytest.fixture(autouse=True)
 def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.calls.scans.PAGE_KEYS", 3)
-    monkeypatch.setattr(listings, "MAX_HELD_KEYS", 4)
-    monkeypatch.setattr(catalog, "BATCH", 3)
+    monkeypatch.setattr(listings, "MAX_BUFFERED_KEYS", 4)
+    monkeypatch.setattr(catalog, "BATCH_SIZE", 3)
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_any_single_record_can_make_its_version_the_current_one(cache: Client) -
     for version in 1, 2:
         list(map(cache.cached(version=version)(zeros), range(4)))
     (function,) = run(Listing(api).functions())
-    records = run(function.catalog.records())
+    records = run(function.catalog.read_records())
     for newest in records:
         rival = next(record for record in reversed(records) if record.version != newest.version)
         for record in records:
@@ -91,12 +91,12 @@ def test_any_single_record_can_make_its_version_the_current_one(cache: Client) -
             )
         listing = Listing(api)
         (function,) = run(listing.functions())
-        run(listing.find_current([function]))
-        assert function.current == {newest.version}
+        run(listing.find_current_versions([function]))
+        assert function.current_versions == {newest.version}
 
 
 def test_a_listing_holds_a_limited_number_of_keys(cache: Client) -> None:
-    def visit(function: listings.Function, keys: Any) -> Any:
+    def visit(function: listings.ListedFunction, keys: Any) -> Any:
         portions.append(len(keys))
         return function.identify(keys)
 
@@ -108,4 +108,4 @@ def test_a_listing_holds_a_limited_number_of_keys(cache: Client) -> None:
 
 @pytest.mark.parametrize("data", [None, b"", b"\x01", b"\x81\x01", b"\xa0", b"\x671234567"])
 def test_what_is_no_record_has_no_time(data: bytes | None) -> None:
-    assert claimed_time(data) == 0
+    assert unverified_stored_at(data) == 0

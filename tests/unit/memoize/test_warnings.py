@@ -114,7 +114,7 @@ def test_searches_are_limited_and_their_failure_costs_no_result(
         raise Unavailable("down")
 
     searches: list[object] = []
-    monkeypatch.setattr(Catalog, "group", fail)
+    monkeypatch.setattr(Catalog, "read_related_records", fail)
     f = project.load(APP.format("cached")).f
     most = costly_misses.MAX_SEARCHES
     for item in range(2 * most):

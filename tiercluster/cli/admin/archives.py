@@ -22,7 +22,7 @@ from tiercluster.client.archives.imports import Import, Imported
 from tiercluster.client.archives.remote import is_url
 from tiercluster.common.units import short_size
 from tiercluster.common.urls import redact
-from tiercluster.memoize.catalog.reports import visible
+from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.values.labels import DEFAULT
 from tiercluster.values.signed import VARIABLE
 
@@ -171,7 +171,8 @@ def _print_counts(done: Imported) -> None:
         counts += f", no right: {done.denied:,})"
     print_note(counts)
     if any(done.namespaces):
-        print_note("namespaces: " + ", ".join(visible(name) or DEFAULT for name in done.namespaces))
+        namespaces = [escape_unprintable(name) or DEFAULT for name in done.namespaces]
+        print_note(f"namespaces: {', '.join(namespaces)}")
     if done.namespaces and (own := _own_namespace()) and own not in done.namespaces:
         print_note(f"none went into your namespace {own}: for that, pass --into {own}")
 

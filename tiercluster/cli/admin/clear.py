@@ -19,8 +19,8 @@ from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.listings import Function
-from tiercluster.memoize.catalog.reports import visible
+from tiercluster.memoize.catalog.listings import ListedFunction
+from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.operations.selectors import EVERYTHING
 from tiercluster.values.labels import DEFAULT
 
@@ -114,7 +114,7 @@ def clear(
             _free_space(client, timeout)
 
 
-def _function(client: Client, name: str, *, everywhere: bool) -> Function:
+def _function(client: Client, name: str, *, everywhere: bool) -> ListedFunction:
     run = runner_of(client)
     with progress_bar() as bar:
         found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
@@ -124,11 +124,12 @@ def _function(client: Client, name: str, *, everywhere: bool) -> Function:
     return found[0]
 
 
-def _described(function: Function) -> str:
-    return f"{visible(function.name)} in {visible(function.namespace) or DEFAULT}"
+def _described(function: ListedFunction) -> str:
+    namespace = escape_unprintable(function.namespace) or DEFAULT
+    return f"{escape_unprintable(function.name)} in {namespace}"
 
 
-def _clear_function(client: Client, function: Function, on_keys: scans.OnKeys) -> int:
+def _clear_function(client: Client, function: ListedFunction, on_keys: scans.OnKeys) -> int:
     return int(runner_of(client)(function.catalog.clear_results(on_keys)))
 
 

@@ -15,15 +15,15 @@ from tiercluster.cli.progress import Bar, progress_bar
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import not_found
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.catalog.listings import Function, Listing, is_named
+from tiercluster.memoize.catalog.listings import ListedFunction, Listing, matches_name
 from tiercluster.memoize.catalog.pruning import UNUSED_S, Pruning
 from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
     RESULT_HEADINGS,
     CachedResult,
-    cells,
+    escape_unprintable,
+    format_row,
     short_names,
-    visible,
 )
 from tiercluster.values.labels import DEFAULT
 
@@ -94,10 +94,10 @@ def functions(
             _print_results(client, name, everywhere=namespace is None, as_json=as_json)
 
 
-def named(name: str, listed: list[Function]) -> list[Function]:
-    if found := [function for function in listed if is_named(function.name, name)]:
+def named(name: str, listed: list[ListedFunction]) -> list[ListedFunction]:
+    if found := [function for function in listed if matches_name(function.name, name)]:
         return found
-    raise not_found("function", name, (visible(function.name) for function in listed))
+    raise not_found("function", name, (escape_unprintable(function.name) for function in listed))
 
 
 def listing_of(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
@@ -126,7 +126,7 @@ def _prune(
         print_json({"deleted": 0, "would_delete": total} if is_dry else {"deleted": total})
     for function, count in zip(found, counts, strict=True):
         if count:
-            print_note(f"{visible(function.name)}: {count}")
+            print_note(f"{escape_unprintable(function.name)}: {count}")
     fate = "that would be deleted" if is_dry else "deleted"
     print_note(f"unused results of earlier code {fate}: {total}")
 
@@ -138,22 +138,28 @@ def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None
         print_json({"functions": [asdict(stats) for stats in found]})
         return
     names = short_names(stats.name for stats in found)
-    rows = [(visible(stats.namespace) or DEFAULT, *cells(stats, names)) for stats in found]
+    rows = [
+        (escape_unprintable(stats.namespace) or DEFAULT, *format_row(stats, names))
+        for stats in found
+    ]
     print_table(("namespace", *FUNCTION_HEADINGS), rows)
 
 
 def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool) -> None:
     run = runner_of(client)
-    rows: list[tuple[Function, CachedResult]] = []
+    rows: list[tuple[ListedFunction, CachedResult]] = []
     with progress_bar() as bar:
         found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
         on_keys = bar.counter("reading")
         for function in found:
-            rows += [(function, row) for row in run(function.catalog.results(on_keys=on_keys))]
+            rows += [(function, row) for row in run(function.catalog.list_results(on_keys=on_keys))]
     if as_json:
         listed = [{"namespace": of.namespace, "function": of.name, **asdict(r)} for of, r in rows]
         print_json({"results": listed})
         return
     names = short_names(function.name for function in found)
-    lines = [(visible(names[function.name]), *cells(row, names)) for function, row in rows]
+    lines = [
+        (escape_unprintable(names[function.name]), *format_row(row, names))
+        for function, row in rows
+    ]
     print_table(("function", *RESULT_HEADINGS), lines)

@@ -33,8 +33,8 @@ from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import FORMATS
 from tiercluster.errors import ArchiveError, TierclusterError
-from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, Record, unpacked
+from tiercluster.memoize.catalog import entry_keys
+from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, Record, parse_entry
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.operations.parts import PIECE_BYTES
 from tiercluster.platforms.files import sync_file
@@ -138,7 +138,7 @@ class Entry:
 class Note:
     """An exported entry with bookkeeping about a cached function, not about a single result.
 
-    `catalog.note_names` selects these entries.
+    `entry_keys.note_names` selects these entries.
     """
 
     name: str
@@ -160,9 +160,9 @@ class Batch:
         _require(len({entry.key for entry in self.entries}) == len(self.entries), "a repeated key")
         for entry in self.entries:
             _require(entry.encoding in VALUE_ENCODINGS, "an unknown encoding")
-            _require(not entry.record or unpacked(Record, entry.record), "an invalid record")
+            _require(not entry.record or parse_entry(Record, entry.record), "an invalid record")
         for note in self.notes:
-            _require(catalog.NOTE_NAME.fullmatch(note.name), "an invalid note")
+            _require(entry_keys.NOTE_NAME.fullmatch(note.name), "an invalid note")
 
 
 # --- writing --------------------------------------------------------------------------------------

@@ -22,8 +22,8 @@ from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
-from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.listings import Function, Listing, is_named
+from tiercluster.memoize.catalog import catalog, entry_keys
+from tiercluster.memoize.catalog.listings import ListedFunction, Listing, matches_name
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.operations.interface import Download, PartGone
@@ -139,24 +139,24 @@ class _Contents(NamedTuple):
 
 
 def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
-    def is_chosen(function: Function) -> bool:
-        return any(is_named(function.name, name) for name in choice.functions)
+    def is_chosen(function: ListedFunction) -> bool:
+        return any(matches_name(function.name, name) for name in choice.functions)
 
-    def collect(function: Function, keys: Sequence[bytes]) -> Procedure[None]:
+    def collect(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[None]:
         by_version = yield from function.identify(keys)
-        notes[function] += catalog.note_names(keys)
+        notes[function] += entry_keys.note_names(keys)
         takes_all = is_chosen(function) or not any(choice)
         if not (takes_all or choice.keys):
             return
         for batch in catalog.in_batches([*chain(*by_version.values())]):
-            for key, packed in (yield from catalog.packed_records(api, batch)).items():
+            for key, packed in (yield from catalog.read_serialized_records(api, batch)).items():
                 if takes_all or key in found:
                     found[key] = packed
                     with_results.add(function)
 
     found = dict.fromkeys(api.space.encode_keys(choice.keys), b"")
-    notes = defaultdict[Function, list[str]](list)
-    with_results = set[Function]()
+    notes = defaultdict[ListedFunction, list[str]](list)
+    with_results = set[ListedFunction]()
     functions = yield from Listing(api).functions(collect)
     prefixes = [f"{function.name}:{{" for function in functions if is_chosen(function)]
     if not any(choice):
@@ -249,7 +249,7 @@ class _Export:
 
     def _copy_notes(self, contents: _Contents) -> None:
         namespace = contents.api.space.name
-        names = {catalog.note_key(namespace, name): name for name in contents.notes}
+        names = {entry_keys.note_key(namespace, name): name for name in contents.notes}
         left = deque(names)
         while left:
             read = self._run(_read_some(left))
@@ -353,5 +353,5 @@ class _Export:
 
 def _require_functions(wanted: Iterable[str], known: Collection[str]) -> None:
     for name in wanted:
-        if not any(is_named(full, name) for full in known):
+        if not any(matches_name(full, name) for full in known):
             raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")

@@ -27,8 +27,8 @@ from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
-from tiercluster.memoize.catalog import catalog
-from tiercluster.memoize.catalog.records import Record, unpacked
+from tiercluster.memoize.catalog import catalog, entry_keys
+from tiercluster.memoize.catalog.records import Record, parse_entry
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
@@ -334,7 +334,7 @@ class Import:
 
     def _add_notes(self, api: Api, batch: Batch) -> Procedure[None]:
         if notes := [note for note in batch.notes if not note.retention.is_expired]:
-            keys = [catalog.note_key(api.space.name, note.name) for note in notes]
+            keys = [entry_keys.note_key(api.space.name, note.name) for note in notes]
             flags = bytes(api.mark(RAW, self._metadata(note.retention)) for note in notes)
             add = OnceStoreOp(Mode.ADD, keys, [note.value for note in notes], flags, None)
             add.ttls = [note.retention.left_s for note in notes]
@@ -494,7 +494,7 @@ def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
 
 def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
     entry = arrival.entry
-    if not (record := unpacked(Record, entry.record)):
+    if not (record := parse_entry(Record, entry.record)):
         return None
     tokens = in_envelope(b"", RAW, arrival.metadata._replace(trace=b""))
     key = arrival.encoded_key.removeprefix(api.space.prefix)

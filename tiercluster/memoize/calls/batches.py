@@ -394,7 +394,7 @@ class BatchedCalls(CachedCalls):
                 count = min(count * 2, MAX_READ)
         found = {key: row for key, row in found.items() if rows.is_row(row)}
         if found:
-            self._hits.note(self._catalog.start, calls[0].version, monotonic() - called_at, *found)
+            self._hits.add(self._catalog.keys, calls[0].version, monotonic() - called_at, *found)
         return found
 
     def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:

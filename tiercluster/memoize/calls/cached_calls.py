@@ -37,7 +37,7 @@ from tiercluster.memoize.catalog.reports import (
     CachedResult,
     Explanation,
     Table,
-    visible,
+    escape_unprintable,
 )
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
@@ -256,7 +256,7 @@ class CachedCalls:
         self._homes = FormerHomes(api, self._keys, self._catalog, home or Home())
         self._former: dict[Home, Self] = {}
         kept_for = self._kept_for()
-        options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
+        options = self._catalog.keys, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
         self._variants = Variants(api, self._keys)
@@ -333,7 +333,7 @@ class CachedCalls:
             return str(error)
         if told:
             return "a result is stored, but this call could not use it; see the log"
-        return visible(": ".join(filter(None, (told.reason, told.detail))))
+        return escape_unprintable(": ".join(filter(None, (told.reason, told.detail))))
 
     def _in_mode(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         fallback = partial(self._after_bug, args, kwargs, mode)
@@ -390,7 +390,7 @@ class CachedCalls:
             return
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
         brief = error.brief if isinstance(error, NoKey) else "its files have no key"
-        yield from self._api.gate.guarded(self._catalog.note_uncached(brief))
+        yield from self._api.gate.guarded(self._catalog.record_uncached_call(brief))
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
@@ -428,7 +428,7 @@ class CachedCalls:
             if self._stale_s and found.left_s <= self._stale_s and switches.allows_runs():
                 loader = self._loader(call)
                 return self._counted(loader, began, (yield from self._renew(found, loader)))
-            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
+            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
             return found.value
         missed = self._missed(call, claim, began, deadline)
         return (yield from claims.withdrawn_on_error([claim], missed))
@@ -454,7 +454,7 @@ class CachedCalls:
             if found and self._stale_s and chosen.variant > call.variant:
                 return (yield from self._cached(chosen, began))  # which also reads its age
             if found:
-                self._hits.note(self._catalog.start, call.version, monotonic() - began, chosen.key)
+                self._hits.add(self._catalog.keys, call.version, monotonic() - began, chosen.key)
                 return found.value
             call = chosen
         for former in (yield from self._former_to_read(self._homes.after_miss())):
@@ -473,7 +473,7 @@ class CachedCalls:
         call = yield from self._with_imports(call)
         ((call, found),) = yield from self._variants.choose([call], always=True)
         if found:
-            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
+            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
         return found
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
@@ -492,7 +492,7 @@ class CachedCalls:
         """Count a hit if another caller computed the value, or else a miss. Return the value."""
         call = loader.call
         if outcome.fate is Fate.FOUND:
-            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
+            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
         else:
             self._count_miss(call)
         return outcome.value
@@ -503,7 +503,7 @@ class CachedCalls:
         This is done only if the previous key was slow, too. A quick key is not worth a report.
         """
         if self._payoff.is_alert:
-            self._hits.note(self._catalog.start, call.version, call.check_s)
+            self._hits.add(self._catalog.keys, call.version, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
         """Read a result with its remaining TTL; None on a miss."""
@@ -649,7 +649,7 @@ class CachedCalls:
         return self._referee.times() if self._referee.is_aside() else ""
 
     def results(self) -> Procedure[list[CachedResult]]:
-        found = yield from self._catalog.results(self._keys.scheme.version())
+        found = yield from self._catalog.list_results(self._keys.scheme.version())
         for former in (yield from self._at(self._homes.current())):
             found += yield from former.results()
         return Table(RESULT_HEADINGS, found)

@@ -17,10 +17,10 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import Catalog, shortened
+from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
 from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
-from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
-from tiercluster.memoize.catalog.versions import python_of
+from tiercluster.memoize.catalog.reports import Explanation, Reason, escape_unprintable
+from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.hashing.secrets import reveals_secret
 from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
@@ -108,7 +108,7 @@ class Explainer:
             cost_s=metadata.cost_s,
             ttl_s=ttl_s,
             tokens=tokens,
-            inputs=shortened(call.inputs),
+            inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
         )
@@ -142,7 +142,7 @@ class Explainer:
     def explain(self, call: Call) -> Procedure[Explanation]:
         if (hit := (yield from self.hit_of(call))) is None:
             return (yield from self.miss(call))
-        record = yield from self.catalog.record(hit.key)
+        record = yield from self.catalog.read_record(hit.key)
         age = f"computed {short_time(record.age_s)} ago" if record else ""
         return self.said_of_hits(age, [hit])
 
@@ -219,7 +219,9 @@ class Explainer:
 
     def _by_records(self, call: Call) -> Procedure[Explanation]:
         """Explain a miss by the records of earlier results."""
-        records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
+        records, is_invalidated = yield from self.catalog.read_related_records(
+            call.key, MAX_COMPARED
+        )
         if is_invalidated:
             return self.said("invalidated")
         if own := [record for record in records if record.key == encode_key(call.key)]:
@@ -228,7 +230,7 @@ class Explainer:
             changed = (yield from self._differences(call, records)) or ["its inputs"]
             return self.said("changed", listed(changed), changed)
         if call.group and not self._recent:
-            self._recent += yield from self.catalog.records(MAX_COMPARED)
+            self._recent += yield from self.catalog.read_records(MAX_COMPARED)
         changed = yield from self._differences(call, list(self._recent))
         detail = f"the most similar call differs in {listed(changed)}" if changed else ""
         return self.said("never computed", detail, changed)
@@ -239,7 +241,9 @@ class Explainer:
         A result is costly if it took at least ``least_cost_s``. The list is empty if the result has
         only expired, or was evicted or invalidated.
         """
-        records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
+        records, is_invalidated = yield from self.catalog.read_related_records(
+            call.key, MAX_COMPARED
+        )
         if all(record.cost_s < least_cost_s for record in records):
             return []
         entries = yield from self._entries(call)
@@ -273,20 +277,21 @@ class Explainer:
         Ties go to the newest record. Code cannot be compared across versions of Python, so records
         of the running version are preferred.
         """
-        own = python_of(call.version)
+        own = python_release_of(call.version)
         records = sorted(
-            records, key=lambda record: (python_of(record.version) != own, -record.stored_at)
+            records,
+            key=lambda record: (python_release_of(record.version) != own, -record.stored_at),
         )
-        inputs = shortened(call.inputs)
-        symbols = shortened(self._keys.scheme.symbols(call))
+        inputs = shorten_digests(call.inputs)
+        symbols = shorten_digests(self._keys.scheme.symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (record.version for record in records):
             if version in in_code:
                 continue
-            if own and (other := python_of(version)) not in ("", own):
+            if own and (other := python_release_of(version)) not in (None, own):
                 in_code[version] = [f"the version of Python (from {other} to {own})"]
             elif len(in_code) <= MAX_COMPARED_VERSIONS:
-                then = yield from self.catalog.symbols(version)
+                then = yield from self.catalog.read_symbols(version)
                 in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
         known = [record for record in records if record.version in in_code]
         found = [_changed_inputs(record, inputs, own) + in_code[record.version] for record in known]
@@ -300,9 +305,9 @@ def _outputs_of(entries: Iterable[Envelope]) -> list[str]:
     return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 
 
-def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
+def _changed_inputs(record: Record, now: Digests, python: str | None) -> list[str]:
     changed = _changed(record.inputs, now)
-    if python_of(record.version) == python:
+    if python_release_of(record.version) == python:
         return changed
     return [label for label in changed if Symbol.parse(label).kind is not SymbolKind.CODE]
 
@@ -331,13 +336,13 @@ def preview(call: Call, hashed: tuple[type, ...]) -> str:
         hashed: The classes in ``hash_by=``, whose instances are shown only by class name.
     """
     if not call.group:
-        return _cut(visible(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
+        return _cut(escape_unprintable(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
     shown = [
         f"{argument.name}={'***' if _may_be_secret(argument) else _short(argument.value, hashed)}"
         for argument in call.arguments[:MAX_PREVIEW_CHARS]
         if type(argument.value) is not ClassOf
     ]
-    return _cut(visible(", ".join(shown)), MAX_PREVIEW_CHARS)
+    return _cut(escape_unprintable(", ".join(shown)), MAX_PREVIEW_CHARS)
 
 
 def _may_be_secret(argument: Argument) -> bool:

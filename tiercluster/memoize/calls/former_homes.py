@@ -22,7 +22,8 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.catalog.catalog import MAX_WRITE_S, USE_KEPT_S, Catalog, read_entries
+from tiercluster.memoize.catalog.catalog import LAST_USE_TTL_S, MAX_WRITE_S, Catalog, read_entries
+from tiercluster.memoize.catalog.entry_keys import NAME_OWNER
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.projects import MAX_HOMES, Home, possible_homes
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -79,7 +80,7 @@ class FormerHomes:
             # An entry that a failed tier hides must not come back after the invalidation.
             if missing := [key for key, data in entries.items() if data is None]:
                 yield DeleteOp(missing)
-            others = Selection(self._catalog.permits, spared=self._copy).encode()
+            others = Selection(self._catalog.copy_tokens_prefix, spared=self._copy).encode()
             yield from with_deadline(api.end_of_call(), api.store.delete_selected(others, None))
         return self._owned(entries)
 
@@ -90,7 +91,7 @@ class FormerHomes:
             yield
         except TierclusterError as error:
             if self._has_project:
-                permits = self._catalog.permits
+                permits = self._catalog.copy_tokens_prefix
                 sweep = scans.sweep_of(self._api, permits)
                 self._api.unconfirmed.add_pending_group(error, permits, sweep)
             raise
@@ -111,29 +112,34 @@ class FormerHomes:
 
     @property
     def _permit_key(self) -> bytes:
-        return self._catalog.permits + self._copy.encode()
+        return self._catalog.copy_tokens_prefix + self._copy.encode()
 
     @cached_property
     def _owner_keys(self) -> dict[Home, bytes]:
         homes = other_homes(self._home) if self._has_project else []
-        return {home: Catalog(self._api, self._keys.prefix_at(home)).owner_key for home in homes}
+        return {
+            home: Catalog(self._api, self._keys.prefix_at(home)).keys.entry(NAME_OWNER)
+            for home in homes
+        }
 
     def _entries(self) -> Procedure[_Entries]:
-        return _read([self._permit_key, self._catalog.owner_key, *self._owner_keys.values()])
+        return _read(
+            [self._permit_key, self._catalog.keys.entry(NAME_OWNER), *self._owner_keys.values()]
+        )
 
     def _owned(self, entries: _Entries) -> list[Home]:
         token = entries[self._permit_key]
         return [home for home, key in self._owner_keys.items() if token and entries[key] == token]
 
     def _note_use(self, entries: _Entries) -> Procedure[None]:
-        key = self._catalog.owner_key
+        key = self._catalog.keys.entry(NAME_OWNER)
         if entries[key] == _SHARED:
             return
         permit = self._permit_key
         token = entries[permit] or (yield from _added(permit, os.urandom(TOKEN_BYTES)))
         owner = entries[key] or (yield from _added(key, token))
         if owner != token:
-            yield StoreOp(Mode.SET, (key,), (_SHARED,), _FLAGS, USE_KEPT_S)
+            yield StoreOp(Mode.SET, (key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
 @lru_cache(MAX_HOMES)
@@ -148,5 +154,5 @@ def _read(keys: Sequence[bytes]) -> Procedure[_Entries]:
 
 def _added(key: bytes, data: bytes) -> Procedure[bytes]:
     """Store an entry unless there is one, and return the value that the key then has."""
-    yield (write := OnceStoreOp(Mode.ADD, (key,), (data,), _FLAGS, USE_KEPT_S))
+    yield (write := OnceStoreOp(Mode.ADD, (key,), (data,), _FLAGS, LAST_USE_TTL_S))
     return data if write.versions[0] else (yield from _read([key]))[key] or data

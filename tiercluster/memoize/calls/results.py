@@ -285,7 +285,7 @@ class Load:
             explainer.record_of(result.call, previews[at], size_bytes, result.metadata, self._ttl_s)
             for at, result, _, _, size_bytes in ready
         ]
-        attachments = list(map(explainer.catalog.attachment, records))
+        attachments = list(map(explainer.catalog.attachment_for, records))
         columns = zip(ready, records, attachments, strict=True)
         return [
             _Write(Entry(self._claims[at], data, flags, attachment), result.metadata, record)

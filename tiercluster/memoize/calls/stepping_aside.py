@@ -15,7 +15,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.catalog.reports import duration
+from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.keys.default_keys import CODE, FILES, Call, DefaultKeys
@@ -91,14 +91,16 @@ class Referee:
             is_costly = self._payoff.note_uncached(run_time)
         yield from self._pin_if_waited(run_time)
         if is_costly:
-            yield from self._api.gate.guarded(self._catalog.note_stake(self._payoff.stake_s))
+            yield from self._api.gate.guarded(
+                self._catalog.set_bypass_threshold(self._payoff.stake_s)
+            )
         return value
 
     def _pin_if_waited(self, run: RunTime) -> Procedure[None]:
         if run.is_real_wait and not self._payoff.is_pinned:
             with fork_lock():
                 self._payoff.pin()
-            yield from self._api.gate.guarded(self._catalog.pin())
+            yield from self._api.gate.guarded(self._catalog.forbid_bypass())
 
     def review(self, call: Call, began: float, key: Key, items: int = 1) -> Procedure[None]:
         """Record the times of a finished call, and judge whether caching still pays.
@@ -131,7 +133,7 @@ class Referee:
         for check in streak:
             if check.run:
                 runs.append(check.run)
-            elif record := (yield from self._catalog.record(check.key)):
+            elif record := (yield from self._catalog.read_record(check.key)):
                 runs.append(_recorded(record, check.items))
             else:
                 return
@@ -148,7 +150,7 @@ class Referee:
     def _try_stepping_aside(self, call: Call) -> Procedure[None]:
         """Stop caching, unless the run times that other processes recorded speak against it."""
         payoff = self._payoff
-        stake_s, is_pinned = yield from self._catalog.stake_and_pin()
+        stake_s, is_pinned = yield from self._catalog.read_bypass_limits()
         runs = yield from self._recalled(call)
         with fork_lock():
             payoff.is_pinned |= is_pinned
@@ -157,7 +159,7 @@ class Referee:
             payoff.step_aside()
         if self.is_aside():
             self._warn(_ASIDE, call, self.times())
-            yield from self._catalog.note_uncached(self.times())
+            yield from self._catalog.record_uncached_call(self.times())
 
     def _judge_quick(self, call: Call, items: int) -> Procedure[None]:
         """Warn if checking this call's inputs took longer than the function's average run.
@@ -171,7 +173,7 @@ class Referee:
 
     def _recalled(self, call: Call) -> Procedure[list[RunTime]]:
         """Return the run times that the catalog has for the call's code version."""
-        records = yield from self._catalog.records(MAX_RECALLED)
+        records = yield from self._catalog.read_records(MAX_RECALLED)
         return [_recorded(record) for record in records if record.version == call.version]
 
     def _reason_to_stay(self) -> str:
@@ -192,8 +194,8 @@ class Referee:
 
 
 def _times(check_s: float, run_s: float) -> str:
-    run = duration(run_s) if round(run_s, 3) else "under 1 ms"
-    return f"checking its inputs takes {duration(check_s)}, and running it {run}"
+    run = format_duration(run_s) if round(run_s, 3) else "under 1 ms"
+    return f"checking its inputs takes {format_duration(check_s)}, and running it {run}"
 
 
 def _run_time(elapsed_s: float, busy_s: float | None) -> RunTime:
@@ -208,6 +210,6 @@ def _recorded(record: Record, items: int = 1) -> RunTime:
 def note_download(caveats: Caveats, download_s: float, cost_s: float) -> None:
     """Recommend ``disk_cache`` if a large result took longer to download than to compute."""
     if download_s > max(cost_s, SLOW_S) and not switches.is_strict() and caveats.is_new(_DOWNLOAD):
-        times = f"{duration(download_s)} against {duration(cost_s)}"
+        times = f"{format_duration(download_s)} against {format_duration(cost_s)}"
         remedy = "Give the client a disk_cache=, which keeps large results on this machine"
         caveats.add(Caveat(_DOWNLOAD, times, remedy))

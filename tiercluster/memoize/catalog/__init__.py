@@ -1,8 +1,13 @@
-"""A record of each result, and counters, for listings and explanations.
+"""The *catalog*: metadata about cached functions and their results.
 
-catalog    reads and writes the `records`, and the counters that `hits` collects
-listings   lists all cached functions
-pruning    deletes the results of code that is no longer used
-versions   the part of a key that stands for the code
-reports    the types that users see
+Listings, `explain` and `prune` read it. A hit does not depend on it.
+
+catalog      reads and writes the entries of one function
+entry_keys   the keys of those entries
+records      the entry that describes one result
+hits         counts hits in memory until they are written
+listings     lists all cached functions
+pruning      deletes the results of code that is no longer used
+versions     the part of a key that identifies the function's code
+reports      the types that users see
 """

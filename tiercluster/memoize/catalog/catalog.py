@@ -1,23 +1,12 @@
-"""The catalog: a record of each result of a cached function, for listings and explanations.
+"""Reads and writes the catalog, which holds metadata about cached functions and their results.
 
-Any of its entries may be missing; only for `Imports` and `former_homes` does that cost a hit. They
-are in an internal namespace, under the function's namespace in hexadecimal, by which nodes check
-rights, and a hash of its name:
+Any entry may be missing, which mostly just leaves a gap in a listing. Only the loss of `Imports`,
+or of the entries of `calls/former_names.py`, can turn a hit into a miss.
 
-    NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
-    NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
-    NAMESPACE:FUNCTION:tVERSION                      the Unix time of its last hit, in microseconds
-    NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
-    NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
-    NAMESPACE:FUNCTION:stake                         see `payoff`; in microseconds
-    NAMESPACE:FUNCTION:pinned                        1 if a run has waited; see `payoff`
-    NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
-    NAMESPACE:FUNCTION:owner, NAMESPACE:{NAME}COPY   an owner and a permit; see `former_homes`
+Any writer can store any bytes here. So all entries are read by `read_entries`, and an entry is
+treated as missing unless this module could have written it under that key.
 
-Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
-missing unless it is what this module could have written under its key.
-
-See docs/design/calls.md#the-catalog.
+`entry_keys` lists the entries. See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations
@@ -25,12 +14,11 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import compress, islice
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
@@ -39,8 +27,6 @@ from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError, TierclusterError
-from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.operations.key_slots import slot_of, tag_in_slot
 from tiercluster.operations.operations import (
     Attachment,
     DeleteOp,
@@ -63,11 +49,11 @@ from tiercluster.values.keys import (
     Space,
     decode_text,
     encode_key,
-    namespaced_key,
     own_tag_of,
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
+from tiercluster.values.result_keys import ResultKey, parse_default_key
 from tiercluster.values.serialization import (
     COST,
     COSTLY_S,
@@ -82,35 +68,40 @@ from tiercluster.values.serialization import (
     unseal,
 )
 
+from .entry_keys import (
+    BYPASS_FORBIDDEN,
+    BYPASS_THRESHOLD,
+    HIT_COUNT,
+    NAME_OWNER,
+    TIME_SAVED,
+    UNCACHED_REASON,
+    CatalogKeys,
+    catalog_keys_for,
+    copy_tokens_prefix,
+)
 from .records import (
-    BRIEFLY_KEPT_S,
-    KEPT_S,
+    LONG_RETENTION_S,
     MAX_LABEL_CHARS,
     MAX_SYMBOLS,
+    SHORT_RETENTION_S,
     Digests,
     Label,
     Record,
-    unpacked,
+    parse_entry,
 )
-from .reports import CachedResult, visible
+from .reports import CachedResult, escape_unprintable
 from .versions import current_versions
 
 T = TypeVar("T")
 
-MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
+MAX_TOMBSTONES: Final = 10_000  # records that `Catalog.clear` replaces with tombstones
 MAX_WRITE_S: Final = 2.0  # the longest wait for a write to the catalog, whatever the timeout
-REWRITE_S: Final = 60.0  # the interval between two tries to add the same version
-USE_KEPT_S: Final = 400 * 24 * 3600.0  # how long the time of a hit is remembered
-BATCH: Final = 1000  # keys that are asked for at once
+REWRITE_INTERVAL_S: Final = 60.0  # a process repeats the same write at most this often
+LAST_USE_TTL_S: Final = 400 * 24 * 3600.0  # how long the time of a hit is remembered
+BATCH_SIZE: Final = 1000  # keys that are read at once
+MAX_INCREMENT: Final = 2**62
 
-NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[itv][0-9a-f]{0,64}")  # see `note_names`
-# A default key and the key of its record both end with {ARGUMENTS}:VERSION:INPUTS.
-ENDING_BYTES: Final = 84
-VERSION_IN_KEY: Final = slice(-49, -33)
-
-_SPACE = Space(CATALOG)
-_MARK = b""  # the tombstone that replaces the record of an invalidated result
-DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
+_TOMBSTONE = b""  # replaces the record of an invalidated result
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,154 +128,172 @@ class Uncached:
     noted_at: float
 
 
-def shortened(digests: Mapping[str, bytes]) -> Digests:
-    """Truncate labels and fingerprints for storage. Four bytes suffice to show a change."""
-    return tuple(
-        (visible(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
-        for label, digest in islice(digests.items(), MAX_SYMBOLS)
-    )
+class BypassLimits(NamedTuple):
+    """What earlier processes have learned about running a function without the cache.
+
+    Attributes:
+        threshold_s: The time that a process must lose on caching before it bypasses the cache.
+        is_forbidden: Whether the function must stay cached in any case.
+    """
+
+    threshold_s: float
+    is_forbidden: bool
+
+
+class RelatedRecords(NamedTuple):
+    """The records of all results for a call's arguments, and whether the call was invalidated."""
+
+    records: list[Record]
+    is_invalidated: bool
+
+
+class HitCounters(NamedTuple):
+    """The number of a function's hits in all processes, and the time that they have saved."""
+
+    hits: int
+    saved_s: float
+
+
+class _WriteThrottle:
+    """Keeps a process from writing the same content again within `REWRITE_INTERVAL_S`."""
+
+    def __init__(self) -> None:
+        self._content: str | None = None
+        self._written_at = 0.0
+
+    def allows(self, content: str) -> bool:
+        """Return whether to write ``content`` now. If so, it is taken to have been written."""
+        now = monotonic()
+        if content == self._content and now <= self._written_at + REWRITE_INTERVAL_S:
+            return False
+        self._content = content
+        self._written_at = now
+        return True
 
 
 class Catalog:
     """Reads and writes the catalog entries of the function whose keys begin with ``prefix``.
 
-    The catalog holds metadata about cached functions and their results, for listings and
-    explanations.
-
     A failed write is not reported: it only leaves a gap in the listings.
 
     Attributes:
-        start: The common prefix of the keys of these catalog entries.
+        keys: The keys of these catalog entries.
     """
 
     def __init__(self, api: Api, prefix: str) -> None:
         self._api = api
-        self._own = api_for(api, CATALOG)
-        self._prefix = prefix
-        self.start = _start(api.space.name, prefix)
-        self._added = "", 0.0  # the last version, and until when not to add it again
-        self._uncached = "", 0.0  # the same for `note_uncached`
+        self._catalog_api = api_for(api, CATALOG)
+        self._result_prefix = prefix
+        self.keys = catalog_keys_for(api.space.name, prefix)
+        self._version_throttle = _WriteThrottle()
+        self._uncached_throttle = _WriteThrottle()
 
     @property
-    def owner_key(self) -> bytes:
-        """The key of the entry that says which copy of a script has used this prefix."""
-        return _key(self.start, "owner")
+    def copy_tokens_prefix(self) -> bytes:
+        """The start of the keys of the tokens that identify the copies of the function's script."""
+        return copy_tokens_prefix(self._api.space.name, self._result_prefix)
 
-    @property
-    def permits(self) -> bytes:
-        """The start of the keys of the function's permits, whatever its project is called."""
-        name, _, place = self._prefix.partition("@")
-        script = place.rpartition(".py-")[0]  # a notebook's place may be the name of its project
-        tag = _hashed(f"{name}@{script}")
-        return _SPACE.encode_key(f"{scope_prefix(self._api.space.name)}{{{tag}}}")
+    # --- writing ----------------------------------------------------------------------------------
 
-    def attachment(self, record: Record) -> Attachment:
-        """Serialize a result's metadata record, to be stored by the same request as the result."""
-        ttl_s = _extended(record.ttl_s, record.kept_s)
-        return Attachment(_record_key(self.start, record.key), packed(record), ttl_s)
+    def attachment_for(self, record: Record) -> Attachment:
+        """Serialize a result's record, to be stored by the same request as the result."""
+        ttl_s = _extend_ttl(record.ttl_s, by_s=record.retention_s)
+        return Attachment(self.keys.record(record.key), serialize_entry(record), ttl_s)
 
     def add_version(
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
         """Store the hash of each function and global in a code version, to explain later misses.
 
-        This does nothing if it was tried for the same version within `REWRITE_S`.
-
         Args:
-            record: The record of the result.
-            symbols: The fingerprints of the code and globals, by label.
-            flags: The flags of the result's entry, which make the symbols last equally long.
+            record: The record of a result that this version has just computed.
+            symbols: The hashes of the code and globals, by label.
+            flags: The flags of the result's entry. With the same flags, the hashes are not evicted
+                before the result.
         """
-        now = monotonic()
-        if not symbols or (self._added[0] == record.version and now <= self._added[1]):
+        if not symbols or not self._version_throttle.allows(record.version):
             return
-        self._added = record.version, now + REWRITE_S
-        key = _key(self.start, f"v{record.version:.16}")
-        data = packed(Symbols(shortened(symbols)))
-        kind = bytes((RAW | flags & ~ENCODING,))
-        ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
-        yield from _tried(OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s))
+
+        write = OnceStoreOp(
+            Mode.ADD,
+            keys=[self.keys.symbols(record.version)],
+            datas=[serialize_entry(Symbols(shorten_digests(symbols)))],
+            flags=bytes([RAW | (flags & ~ENCODING)]),
+            ttl=_extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S),
+        )
+        yield from _try_write(write)
 
     def forget_version(self) -> None:
         """Make the next `add_version` store the code's hashes again, as they may be deleted."""
-        self._added = "", 0.0
+        self._version_throttle = _WriteThrottle()
 
     def add_imports(
-        self, call: str, modules: Sequence[str], ttl_s: float | None
+        self, call_id: str, modules: Sequence[str], ttl_s: float | None
     ) -> Procedure[None]:
         """Record which modules a call has imported while it ran.
 
         Args:
-            call: The call's `DefaultKeys.imports_id`.
+            call_id: The call's `DefaultKeys.imports_id`.
             modules: The names of the user's modules.
             ttl_s: The TTL of the call's result.
         """
-        data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
-        kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
-        return _note(_key(self.start, f"i{call}"), data, kind, _extended(ttl_s, BRIEFLY_KEPT_S))
+        return _try_set(
+            self.keys.imports(call_id),
+            serialize_entry(Imports(tuple(modules[:MAX_SYMBOLS]))),
+            flags=bytes([RAW | PERSISTENT | cost_flags(COSTLY_S)]),
+            ttl_s=_extend_ttl(ttl_s, by_s=SHORT_RETENTION_S),
+        )
 
-    def note_uncached(self, why: str) -> Procedure[None]:
-        """Have the listings show that a call ran uncached."""
-        now = monotonic()
-        if self._uncached[0] == why and now < self._uncached[1]:
+    def record_uncached_call(self, why: str) -> Procedure[None]:
+        """Store why a call ran without the cache, so that listings can show the reason."""
+        if not self._uncached_throttle.allows(why):
             return
-        self._uncached = why, now + REWRITE_S
-        function = self._prefix.removesuffix(":")
-        entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
-        yield from _note(_key(self.start, "u"), packed(entry))
 
-    def note_stake(self, stake_s: float) -> Procedure[None]:
-        """Store how many seconds later processes may lose on caching before they bypass the cache.
+        entry = Uncached(
+            namespace=self._api.space.name,
+            function=self._result_prefix.removesuffix(":"),
+            why=why[:MAX_LABEL_CHARS],
+            noted_at=time.time(),
+        )
+        yield from _try_set(self.keys.entry(UNCACHED_REASON), serialize_entry(entry))
+
+    def set_bypass_threshold(self, threshold_s: float) -> Procedure[None]:
+        """Store how many seconds later processes must lose on caching before they bypass the cache.
 
         This is for a function whose inputs take longer to check than the function takes to run.
         """
-        return _note(_key(self.start, "stake"), b"%d" % (stake_s * 1e6))
+        return _try_set(self.keys.entry(BYPASS_THRESHOLD), b"%d" % (threshold_s * 1e6))
 
-    def pin(self) -> Procedure[None]:
+    def forbid_bypass(self) -> Procedure[None]:
         """Store a flag that keeps later processes caching this function, even if that is slow."""
-        return _note(_key(self.start, "pinned"), b"1")
+        return _try_set(self.keys.entry(BYPASS_FORBIDDEN), b"1")
 
-    def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
-        """Read what earlier processes have stored about whether caching this function pays off.
+    # --- deleting ---------------------------------------------------------------------------------
 
-        Return the seconds that a process may lose on caching before it bypasses the cache, and
-        whether bypassing is forbidden.
-        """
-        stake_us, pins = yield from self._counts("stake", "pinned")
-        return stake_us / 1e6, pins > 0
-
-    def read_imports(self, call: str) -> Procedure[Sequence[str]]:
-        """Return the modules that `add_imports` has recorded; none if the read fails."""
-        with suppress(TierclusterError):
-            found = yield from _read_note(Imports, _key(self.start, f"i{call}"))
-            return found.modules if found else ()
-        return ()
-
-    def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
-        """Replace the metadata records of these results by markers that say "invalidated".
+    def invalidate(self, result_keys: Sequence[Key]) -> Procedure[None]:
+        """Replace the records of these results with tombstones, which mean "invalidated".
 
         This also erases the previews of the calls' arguments, which the records contain.
         """
-        return self._mark([_record_key(self.start, key) for key in keys])
-
-    def _mark(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
-        with suppress(TierclusterError):
-            if count := len(encoded_keys):
-                yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
+        return _write_tombstones([self.keys.record(key) for key in result_keys])
 
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
-        """Delete the metadata records of all the function's results.
+        """Delete the records of all the function's results, and what was learned from its runs.
 
-        Up to `MAX_MARKED` records are replaced by markers, if they can be listed within the
-        client's timeout, so that a later miss can be explained as an invalidation.
+        Up to `MAX_TOMBSTONES` records are replaced with tombstones, so that a later miss can be
+        explained as an invalidation. That is skipped if they cannot be listed within the timeout.
         """
-        found: list[bytes] = []
+        records_prefix = self.keys.records_prefix
+        record_keys: list[bytes] = []
         with suppress(TierclusterError):
-            scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
-            found = yield from with_deadline(self._api.end_of_call(), scan)
-        yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
-        yield DeleteOp([_key(self.start, name) for name in ("u", "stake", "pinned", "owner")])
-        yield from self._mark(found)
+            scan = scans.all_keys(self._catalog_api, records_prefix, MAX_TOMBSTONES)
+            record_keys = yield from with_deadline(self._api.end_of_call(), scan)
+
+        yield from scans.delete_prefix(self._catalog_api, records_prefix, on_keys)
+        other_entries = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
+        yield DeleteOp([self.keys.entry(name) for name in other_entries])
+
+        yield from _write_tombstones(record_keys)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """Delete the function's results and records, and return the number of results.
@@ -293,196 +302,175 @@ class Catalog:
             Unavailable: The function may have custom keys, and an outage hides some entries.
         """
         count = yield from self._clear_custom_keys(on_keys)
-        count += yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
-        if "@" in self._prefix:  # a script may also have results under former names
-            yield from scans.delete_selected(self._own, self.permits)
+        count += yield from scans.delete_prefix(self._api, self._result_prefix + "{", on_keys)
+        if "@" in self._result_prefix:  # a script may also have results under former names
+            yield from scans.delete_selected(self._catalog_api, self.copy_tokens_prefix)
         yield from self.clear(on_keys)
         return count
 
     def _clear_custom_keys(self, on_keys: OnKeys) -> Procedure[int]:
-        """Delete the results with custom keys, and return their number.
+        """Delete the function's results that have custom keys, and return their number.
 
-        Without the function itself, only the records tell what kinds of keys it has had. One record
-        of each kind is enough to reach all results, by their pattern or their tag.
+        The function's code is not available here, so only the records of its results show which
+        custom keys it has used.
         """
-        api = self._api
-        count = 0
-        patterns = set[KeyPattern | None]()
-        default_versions = set[bytes]()  # whose other records need not be read
-        scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
+        deleted_count = 0
+        default_key_versions = set[str]()
+        key_patterns = set[KeyPattern | None]()
+
+        scan = scans.KeyScan(self._catalog_api, self.keys.records_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
-            unknown = [key for key in page if key[VERSION_IN_KEY] not in default_versions]
-            records = yield from read_records(unknown)
-            default_versions.update(record.version.encode() for record in records if record.version)
-            patterns.update(record.pattern for record in records if not record.version)
-            # Invalidating their tag would neither count these results nor free their space.
-            tagged = [record.key for record in records if not (record.version or record.pattern)]
-            if tagged:
-                yield (delete := DeleteOp(api.space.encode_keys(tagged)))
-                count += sum(delete.found)
-                on_keys(len(tagged))
-        if patterns or not default_versions:
-            yield from api.store.check_listable()
-        for pattern in patterns:
-            if pattern is None:
-                yield from api.tags.invalidate(own_tag_of(re.split("[@:]", self._prefix)[0]))
-            elif pattern.is_valid:
-                count += yield from scans.delete_selected(api, pattern.selector(api.space), on_keys)
-        return count
+            # One record shows that a code version uses default keys. Its others need not be read.
+            keys_to_read = [key for key in page if code_version_in(key) not in default_key_versions]
+            records = yield from read_records(keys_to_read)
+            default_key_versions.update(record.version for record in records if record.version)
 
-    def record(self, key: Key) -> Procedure[Record | None]:
-        own = _record_key(self.start, key)
-        return (yield from read_entries([own], _record))[own]
+            custom_records = [record for record in records if record.has_custom_key]
+            key_patterns.update(record.pattern for record in custom_records)
+            deleted_count += yield from self._delete_results_without_pattern(
+                custom_records, on_keys
+            )
 
-    def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
-        """Read the metadata of a key's result, and of up to ``most`` with the same arguments.
+        # During an outage, the scan may have missed the only record that shows some custom key.
+        if key_patterns or not default_key_versions:
+            yield from self._api.store.check_listable()
+
+        for pattern in key_patterns:
+            deleted_count += yield from self._delete_results_matching(pattern, on_keys)
+        return deleted_count
+
+    def _delete_results_without_pattern(
+        self, records: Sequence[Record], on_keys: OnKeys
+    ) -> Procedure[int]:
+        """Delete the results that no key pattern matches, and return their number.
+
+        Invalidating their tag would neither count these results nor free their space.
+        """
+        result_keys = [record.key for record in records if record.pattern is None]
+        if not result_keys:
+            return 0
+        delete = DeleteOp(self._api.space.encode_keys(result_keys))
+        yield delete
+        on_keys(len(result_keys))
+        return sum(delete.found)
+
+    def _delete_results_matching(
+        self, pattern: KeyPattern | None, on_keys: OnKeys
+    ) -> Procedure[int]:
+        """Delete and count the results whose keys match a pattern.
+
+        Results whose keys have no pattern all carry the function's tag, which is invalidated.
+        """
+        api = self._api
+        if pattern is None:
+            function_name = re.split("[@:]", self._result_prefix)[0]
+            yield from api.tags.invalidate(own_tag_of(function_name))
+            return 0
+        if not pattern.is_valid:
+            return 0
+        return (yield from scans.delete_selected(api, pattern.selector(api.space), on_keys))
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def read_record(self, result_key: Key) -> Procedure[Record | None]:
+        record_key = self.keys.record(result_key)
+        records = yield from read_entries([record_key], _parse_record)
+        return records[record_key]
+
+    def read_records(self, limit: int | None = None) -> Procedure[list[Record]]:
+        record_keys = yield from scans.all_keys(self._catalog_api, self.keys.records_prefix, limit)
+        return (yield from read_records(record_keys))
+
+    def read_related_records(self, result_key: Key, limit: int) -> Procedure[RelatedRecords]:
+        """Read the record of a result, and up to ``limit`` others for the same arguments.
 
         Those other results were computed with different code, globals or files.
-
-        Returns:
-            The records, and whether the key was invalidated. It was if it has a tombstone, or if
-            another version has one and no record is left.
         """
-        own = _record_key(self.start, key)
-        others: list[bytes] = []
-        if DEFAULT_KEY.fullmatch(encode_key(key)):
-            start = _SPACE.text(own).partition("}")[0] + "}"
-            others = yield from scans.all_keys(self._own, start, most)
-        entries = yield from read_entries([own, *({*others} - {own})], _record_or_mark)
-        found = [entry for entry in entries.values() if isinstance(entry, Record)]
-        return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
+        record_key = self.keys.record(result_key)
+        other_keys = yield from self._list_records_for_same_arguments(result_key, limit)
+        other_keys.discard(record_key)
 
-    def records(self, most: int | None = None) -> Procedure[list[Record]]:
-        keys = yield from scans.all_keys(self._own, f"{self.start}r", most)
-        return (yield from read_records(keys))
+        entries = yield from read_entries([record_key, *other_keys], _parse_record_or_tombstone)
+        records = [entry for entry in entries.values() if isinstance(entry, Record)]
 
-    def symbols(self, version: str) -> Procedure[Digests | None]:
-        symbols = yield from _read_note(Symbols, _key(self.start, f"v{version:.16}"))
+        # The code may have changed since the invalidation, so other keys' tombstones matter, too.
+        has_own_tombstone = entries[record_key] == _TOMBSTONE
+        has_only_tombstones = not records and _TOMBSTONE in entries.values()
+        return RelatedRecords(records, is_invalidated=has_own_tombstone or has_only_tombstones)
+
+    def _list_records_for_same_arguments(
+        self, result_key: Key, limit: int
+    ) -> Procedure[set[bytes]]:
+        """Return the keys of the records whose arguments are those of a default key."""
+        default_key = parse_default_key(encode_key(result_key))
+        if default_key is None:
+            return set()
+        record_key = default_key._replace(prefix=self.keys.records_prefix.encode())
+        return set((yield from scans.all_keys(self._catalog_api, record_key.group, limit)))
+
+    def read_symbols(self, version: str) -> Procedure[Digests | None]:
+        """Return the hashes that `add_version` has stored for a code version, if any."""
+        symbols = yield from _read_entry(Symbols, self.keys.symbols(version))
         return symbols.digests if symbols else None
 
-    def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
-        """Return the stored results, newest first.
+    def read_imports(self, call_id: str) -> Procedure[Sequence[str]]:
+        """Return the modules that `add_imports` has recorded; none if the read fails."""
+        try:
+            imports = yield from _read_entry(Imports, self.keys.imports(call_id))
+        except TierclusterError:
+            return ()
+        return imports.modules if imports else ()
+
+    def read_bypass_limits(self) -> Procedure[BypassLimits]:
+        threshold_us, forbidden = yield from self._read_counts(BYPASS_THRESHOLD, BYPASS_FORBIDDEN)
+        return BypassLimits(threshold_s=threshold_us / 1e6, is_forbidden=forbidden > 0)
+
+    def read_hit_counters(self) -> Procedure[HitCounters]:
+        hits, saved_us = yield from self._read_counts(HIT_COUNT, TIME_SAVED)
+        return HitCounters(hits, saved_s=saved_us / 1e6)
+
+    def _read_counts(self, *names: str) -> Procedure[list[int]]:
+        keys = [self.keys.entry(name) for name in names]
+        counts = yield from read_entries(keys, parse_count)
+        return [counts[key] for key in keys]
+
+    def list_results(
+        self, current_version: str | None = None, *, on_keys: OnKeys = ignore_keys
+    ) -> Procedure[list[CachedResult]]:
+        """Describe the function's stored results, newest first.
 
         Args:
-            *known: Code versions that the caller knows to be current.
+            current_version: The version of the function's code, if the caller knows it.
             on_keys: Called with the number of keys in each step, to show progress.
         """
-        records: list[Record] = []
-        found: list[Record] = []
-        for keys in in_batches((yield from scans.all_keys(self._own, f"{self.start}r"))):
-            batch = yield from read_records(keys)
-            records += batch
-            found += yield from stored(self._api, batch)
-            on_keys(len(keys))
-        current = current_versions(records, *known)
+        record_keys = yield from scans.all_keys(self._catalog_api, self.keys.records_prefix)
+
+        # A record outlives its result, so not all records describe a stored result.
+        all_records: list[Record] = []
+        stored_records: list[Record] = []
+        for batch in in_batches(record_keys):
+            records = yield from read_records(batch)
+            all_records += records
+            stored_records += yield from filter_stored(self._api, records)
+            on_keys(len(batch))
+
+        current = current_versions(all_records, current_version)
+        stored_records.sort(key=lambda record: record.stored_at, reverse=True)
         return [
             CachedResult(
-                decode_text(record.key),
-                record.arguments,
-                record.size_bytes,
-                record.age_s,
-                record.cost_s,
-                record.version in current,
+                key=decode_text(record.key),
+                arguments=record.arguments,
+                size_bytes=record.size_bytes,
+                age_s=record.age_s,
+                cost_s=record.cost_s,
+                is_current=record.version in current,
             )
-            for record in sorted(found, key=lambda record: -record.stored_at)
+            for record in stored_records
         ]
-
-    def hits(self) -> Procedure[tuple[int, float]]:
-        """Return the number of hits, and the seconds that they have saved."""
-        hits, saved_us = yield from self._counts("hits", "saved")
-        return hits, saved_us / 1e6
-
-    def _counts(self, *names: str) -> Procedure[list[int]]:
-        keys = [_key(self.start, name) for name in names]
-        return list(map((yield from read_entries(keys, parse_count)).__getitem__, keys))
 
 
 # --- all functions ------------------------------------------------------------------------------
-
-
-def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-    """Delete a namespace's keys and then its catalog entries. Return the number of keys."""
-    count = yield from scans.delete_prefix(api, "", on_keys)
-    yield from scans.delete_prefix(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
-    return count
-
-
-def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> Procedure[None]:
-    """Add to a function's counters of hits and of time saved.
-
-    A hit whose cost is unknown is taken to have saved the average of the others.
-
-    Args:
-        start: The function's `Catalog.start`.
-        hits: The number of hits by key.
-        more: The number of further hits, whose keys were not kept.
-        spent_s: The time that the cache has taken, which is subtracted from the time saved.
-    """
-    keys = [_record_key(start, key) for key in hits]
-    entries = yield from read_entries(keys, _record)
-    records = zip(hits.values(), map(entries.get, keys), strict=True)
-    known = [(count, record.cost_s) for count, record in records if record]
-    total = sum(hits.values()) + more
-    priced = sum(count for count, _ in known)
-    saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1) - spent_s
-    for name, delta in ("hits", total), ("saved", round(saved_s * 1e6)):
-        yield IncrOp(Incr(_key(start, name), min(delta, 2**62), 0, None))
-
-
-def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedure[None]:
-    """Record that code versions are in use now, so that `prune` keeps their results.
-
-    Args:
-        versions: Pairs of a function's `Catalog.start` and a version.
-        persist: Whether to store the times as persistent entries.
-    """
-    if keys := [_SPACE.encode_key(f"{start}t{version}") for start, version in versions if version]:
-        flags = bytes((RAW | COST | (PERSISTENT if persist else 0),))
-        now = b"%d" % (time.time() * 1e6)
-        yield StoreOp(Mode.SET, keys, [now] * len(keys), flags * len(keys), USE_KEPT_S)
-
-
-# --- archives -----------------------------------------------------------------------------------
-
-
-def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
-    """Return the names of the metadata entries that an export includes besides result records.
-
-    These hold the hashes of code versions, the imports of calls and the times of last use. A name
-    is the entry's key without its namespace.
-    """
-    names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
-    return [*filter(NOTE_NAME.fullmatch, names)]
-
-
-def packed_records(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, bytes]]:
-    """Return the valid records under these keys as they are stored, by their results' keys."""
-
-    def parse(encoded_key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
-        record = _record(encoded_key, data)
-        return (record, data) if record and data else None
-
-    found = [*filter(None, (yield from read_entries(encoded_keys, parse)).values())]
-    invalid = yield from invalidated(api, (record.tokens for record, _ in found))
-    prefix = api.space.prefix
-    return {prefix + record.key: data for record, data in found if record.tokens not in invalid}
-
-
-def note_key(namespace: bytes, name: str) -> bytes:
-    return _SPACE.encode_key(scope_prefix(namespace) + name)
-
-
-def attachment_of(record: Record, left_s: float | None) -> Attachment:
-    """Serialize the metadata of a result from an archive, to be stored along with the result.
-
-    The result expires in ``left_s`` seconds, and the metadata somewhat later.
-    """
-    key = _record_key(_start_of(record), record.key)
-    return Attachment(key, packed(record), _extended(left_s, record.kept_s))
-
-
-# --- entries ------------------------------------------------------------------------------------
 
 
 def api_for(api: Api, namespace: bytes) -> Api:
@@ -493,92 +481,192 @@ def api_for(api: Api, namespace: bytes) -> Api:
     return Api(api.options, Space(namespace), Swallowed(), api.holds)
 
 
-def _hashed(name: str | bytes) -> str:
-    return digest_of(name).hex()[:16]
+def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+    """Delete a namespace's keys and then its catalog entries. Return the number of keys."""
+    count = yield from scans.delete_prefix(api, "", on_keys)
+    yield from scans.delete_prefix(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
+    return count
 
 
-@lru_cache
-def _start(namespace: bytes, prefix: str) -> str:
-    return f"{scope_prefix(namespace)}{_hashed(prefix)}:"
-
-
-def _start_of(entry: Record | Uncached) -> str:
-    return _start(entry.namespace, f"{entry.function}:")
-
-
-def _record_key(start: str, key: Key) -> bytes:
-    """Return the key of a result's metadata record, in the same slot as the result.
-
-    So the same node stores both. For a default key, this reuses the hash tag in braces.
-    """
-    encoded = encode_key(key)
-    if found := DEFAULT_KEY.fullmatch(encoded):
-        return b"%b%br%b" % (_SPACE.prefix, start.encode(), found[1])
-    slot = slot_of(namespaced_key(bytes.fromhex(start.partition(":")[0]), encoded))
-    text = decode_text(encoded)
-    return _SPACE.encode_key(f"{start}r{{{tag_in_slot(_hashed(text), slot)}}}")
-
-
-def _key(start: str, name: str) -> bytes:
-    """Return the key of one of a function's entries; the module's docstring lists their names."""
-    return _SPACE.encode_key(start + name)
-
-
-def _note(
-    key: bytes, data: bytes, flags: bytes = RAW_FLAGS, ttl_s: float | None = KEPT_S
+def add_hits(
+    keys: CatalogKeys, hits_by_key: Mapping[Key, int], other_hits: int, overhead_s: float
 ) -> Procedure[None]:
-    return _tried(StoreOp(Mode.SET, (key,), (data,), flags, ttl_s))
+    """Add to a function's counters of hits and of time saved.
+
+    Args:
+        keys: The keys of the function's catalog entries.
+        hits_by_key: The number of hits on each result.
+        other_hits: The number of further hits, whose keys were not kept.
+        overhead_s: The time spent in the cache, which is subtracted from the time saved.
+    """
+    record_keys = [keys.record(result_key) for result_key in hits_by_key]
+    records = yield from read_entries(record_keys, _parse_record)
+
+    # Each hit has saved the time that its result took to compute.
+    hits_with_known_cost = 0
+    known_cost_s = 0.0
+    for record_key, hits in zip(record_keys, hits_by_key.values(), strict=True):
+        if record := records[record_key]:
+            hits_with_known_cost += hits
+            known_cost_s += hits * record.cost_s
+
+    # A hit whose cost is unknown is taken to have saved the average of the others.
+    total_hits = sum(hits_by_key.values()) + other_hits
+    total_cost_s = known_cost_s * total_hits / max(hits_with_known_cost, 1)
+    saved_us = round((total_cost_s - overhead_s) * 1e6)
+
+    yield _increment(keys.entry(HIT_COUNT), total_hits)
+    yield _increment(keys.entry(TIME_SAVED), saved_us)
 
 
-def _tried(write: StoreOp) -> Procedure[None]:
+def _increment(encoded_key: bytes, delta: int) -> IncrOp:
+    return IncrOp(Incr(encoded_key, min(delta, MAX_INCREMENT), initial=0, ttl=None))
+
+
+def record_last_uses(last_use_keys: Sequence[bytes], *, persist: bool) -> Procedure[None]:
+    """Record that code versions are in use now, so that `prune` keeps their results.
+
+    Args:
+        last_use_keys: The `CatalogKeys.last_use` of each version.
+        persist: Whether to store the times as persistent entries.
+    """
+    count = len(last_use_keys)
+    flags = RAW | COST | (PERSISTENT if persist else 0)
+    now_us = b"%d" % (time.time() * 1e6)
+    yield StoreOp(Mode.SET, last_use_keys, [now_us] * count, bytes([flags]) * count, LAST_USE_TTL_S)
+
+
+# --- archives -----------------------------------------------------------------------------------
+
+
+def read_serialized_records(
+    api: Api, record_keys: Sequence[bytes]
+) -> Procedure[dict[bytes, bytes]]:
+    """Read records for an export, and return their stored bytes by their results' encoded keys.
+
+    A record is left out if it is invalid, or if a tag of its result has been invalidated.
+    """
+
+    def parse_and_keep_data(key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
+        record = _parse_record(key, data)
+        return (record, data) if record and data else None
+
+    entries = yield from read_entries(record_keys, parse_and_keep_data)
+    valid_entries = [entry for entry in entries.values() if entry is not None]
+
+    invalidated = yield from find_invalidated(api, (record.tokens for record, _ in valid_entries))
+    return {
+        api.space.prefix + record.key: data
+        for record, data in valid_entries
+        if record.tokens not in invalidated
+    }
+
+
+def attachment_of(record: Record, left_s: float | None) -> Attachment:
+    """Serialize the record of a result from an archive, to be stored along with the result.
+
+    The result expires in ``left_s`` seconds, and the record somewhat later.
+    """
+    key = _catalog_keys_of(record).record(record.key)
+    return Attachment(key, serialize_entry(record), _extend_ttl(left_s, by_s=record.retention_s))
+
+
+# --- writing entries ----------------------------------------------------------------------------
+
+
+def serialize_entry(entry: Record | Symbols | Imports | Uncached) -> bytes:
+    return codec.dumps(codec.to_plain(entry))
+
+
+def shorten_digests(digests: Mapping[str, bytes]) -> Digests:
+    """Truncate labels and hashes for storage. Four bytes of a hash suffice to show a change."""
+    return tuple(
+        (escape_unprintable(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
+        for label, digest in islice(digests.items(), MAX_SYMBOLS)
+    )
+
+
+def _extend_ttl(ttl_s: float | None, *, by_s: float) -> float | None:
+    return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
+
+
+def _try_set(
+    key: bytes, data: bytes, flags: bytes = RAW_FLAGS, ttl_s: float | None = LONG_RETENTION_S
+) -> Procedure[None]:
+    return _try_write(StoreOp(Mode.SET, (key,), (data,), flags, ttl_s))
+
+
+def _try_write(write: StoreOp) -> Procedure[None]:
     """Write a catalog entry, waiting at most MAX_WRITE_S and ignoring failures."""
     write.until = monotonic() + MAX_WRITE_S
     with suppress(TierclusterError):
         yield write
 
 
-def _read_note(kind: type[T], key: bytes) -> Procedure[T | None]:
-    return (yield from read_entries([key], lambda _, data: unpacked(kind, data)))[key]
+def _write_tombstones(record_keys: Sequence[bytes]) -> Procedure[None]:
+    count = len(record_keys)
+    if count == 0:
+        return
+    with suppress(TierclusterError):
+        tombstones = [_TOMBSTONE] * count
+        yield StoreOp(Mode.SET, record_keys, tombstones, RAW_FLAGS * count, LONG_RETENTION_S)
 
 
-def _extended(ttl_s: float | None, by_s: float) -> float | None:
-    return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
+# --- parsing entries ----------------------------------------------------------------------------
 
 
-def packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
-    return codec.dumps(codec.to_plain(entry))
+def code_version_in(key: bytes) -> str | None:
+    """Return the code version in a default key or in the key of its record; None in any other."""
+    parsed = ResultKey.parse(key)
+    return parsed.version.decode() if parsed else None
 
 
-def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
+def _catalog_keys_of(entry: Record | Uncached) -> CatalogKeys:
+    return catalog_keys_for(entry.namespace, f"{entry.function}:")
+
+
+def _parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
     """Parse a record; None if it is invalid or does not belong under this key.
 
     Nodes check rights by the key. A record that names another namespace than its key does could
     make `prune` delete the results there.
     """
-    record = unpacked(Record, data)
-    if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
+    record = parse_entry(Record, data)
+    if record is None or _is_internal_namespace(record.namespace):
         return None
-    return record if _record_key(_start_of(record), record.key) == encoded_key else None
+    expected_key = _catalog_keys_of(record).record(record.key)
+    return record if encoded_key == expected_key else None
 
 
-def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
-    return data if data == _MARK else _record(encoded_key, data)
+def _parse_record_or_tombstone(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
+    return data if data == _TOMBSTONE else _parse_record(encoded_key, data)
 
 
 def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
     """Parse an `Uncached`; None if it is invalid or names another function than its key."""
-    note = unpacked(Uncached, data)
-    if note is None or note.namespace.startswith(b"\0"):
+    entry = parse_entry(Uncached, data)
+    if entry is None or _is_internal_namespace(entry.namespace):
         return None
-    return note if _key(_start_of(note), "u") == encoded_key else None
+    expected_key = _catalog_keys_of(entry).entry(UNCACHED_REASON)
+    return entry if encoded_key == expected_key else None
+
+
+def _is_internal_namespace(namespace: bytes) -> bool:
+    return namespace.startswith(b"\0")
 
 
 def parse_count(encoded_key: bytes, data: bytes | None) -> int:
-    return int(data) if data and len(data) < 20 and data.removeprefix(b"-").isdigit() else 0
+    """Parse a decimal number of at most 19 characters. Anything else is read as 0."""
+    if data and len(data) < 20 and data.removeprefix(b"-").isdigit():
+        return int(data)
+    return 0
 
 
-def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
+def _parse_tag_token(encoded_key: bytes, data: bytes | None) -> bytes | None:
     return data if data and len(data) == TOKEN_BYTES else None
+
+
+# --- reading entries ----------------------------------------------------------------------------
 
 
 class ShortGetOp(GetOp):
@@ -595,78 +683,104 @@ def read_entries(
     Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
     largest values would take gigabytes, and fail.
     """
-    found = dict[bytes, T]()
-    left = deque(encoded_keys)
-    while left:
-        yield (read := ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
+    parsed: dict[bytes, T] = {}
+    unread_keys = deque(encoded_keys)
+    while unread_keys:
+        batch_size = min(BATCH_SIZE, len(unread_keys))
+        read = ShortGetOp([unread_keys.popleft() for _ in range(batch_size)])
+        yield read
+
         for key, data in zip(read.keys, read.datas, strict=True):
-            if key in read.left_out:
-                left.append(key)
+            if key in read.left_out:  # the value did not fit into this reply
+                unread_keys.append(key)
             else:
-                found[key] = parse(key, data)
-    return found
+                parsed[key] = parse(key, data)
+    return parsed
+
+
+def _read_entry(entry_type: type[T], key: bytes) -> Procedure[T | None]:
+    entries = yield from read_entries([key], lambda _, data: parse_entry(entry_type, data))
+    return entries[key]
 
 
 def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
     """Return the valid records under these keys."""
-    return [*filter(None, (yield from read_entries(encoded_keys, _record)).values())]
+    records = yield from read_entries(encoded_keys, _parse_record)
+    return [record for record in records.values() if record is not None]
 
 
 def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[start : start + BATCH] for start in range(0, len(items), BATCH))
+    return (items[start : start + BATCH_SIZE] for start in range(0, len(items), BATCH_SIZE))
 
 
-def stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
+# --- checking results ---------------------------------------------------------------------------
+
+
+def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
     """Return the records whose results still exist and have valid tags. No value is read."""
     if not records:
         return []
-    keys = [api.space.encode_key(record.key) for record in records]
-    _, are_there = yield from peek_results(api, keys)
-    there = [*compress(records, are_there)]
-    invalid = yield from invalidated(api, (record.tokens for record in there))
-    return [record for record in there if record.tokens not in invalid]
+    result_keys = [api.space.encode_key(record.key) for record in records]
+    _, has_result = yield from peek_results(api, result_keys)
+    existing = list(compress(records, has_result))
+
+    invalidated = yield from find_invalidated(api, (record.tokens for record in existing))
+    return [record for record in existing if record.tokens not in invalidated]
 
 
-def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
-    """Return those heads of entries that are damaged, or have a tag that was invalidated.
+def find_invalidated(api: Api, headers: Iterable[bytes]) -> Procedure[set[bytes]]:
+    """Return those headers of stored values that are damaged, or have an invalidated tag.
 
-    A head is the metadata at the start of a stored value, which includes the value's tags.
+    A header lists the value's tags, each with the random token that the tag had when the value was
+    stored. Invalidating a tag changes its token.
     """
-    by_tokens = defaultdict[Tokens, list[bytes]](list)
-    invalid = set()
-    for head in set(heads) - {b""}:
+    invalid_headers = set()
+    headers_by_tokens = defaultdict[Tokens, list[bytes]](list)
+    for header in set(headers) - {b""}:
         try:
-            by_tokens[unseal(head).metadata.tokens].append(head)
+            stored_tokens = unseal(header).metadata.tokens
         except SerializationError:
-            invalid.add(head)
-    tags = [*{tag for tokens in by_tokens for tag, _ in tokens}]
-    keys = dict(zip(tags, api.tags.encode_keys(tags), strict=True))
-    current = yield from read_entries([*keys.values()], _token)
-    for tokens, their_heads in by_tokens.items():
-        if any(current[keys[tag]] != token for tag, token in tokens):
-            invalid.update(their_heads)
-    return invalid
+            invalid_headers.add(header)
+        else:
+            headers_by_tokens[stored_tokens].append(header)
+
+    all_tags = {tag for stored_tokens in headers_by_tokens for tag, _ in stored_tokens}
+    current_tokens = yield from _read_tag_tokens(api, list(all_tags))
+
+    for stored_tokens, their_headers in headers_by_tokens.items():
+        if any(token != current_tokens[tag] for tag, token in stored_tokens):
+            invalid_headers.update(their_headers)
+    return invalid_headers
+
+
+def _read_tag_tokens(api: Api, tags: Sequence[bytes]) -> Procedure[dict[bytes, bytes | None]]:
+    token_keys = api.tags.encode_keys(tags)
+    tokens = yield from read_entries(token_keys, _parse_tag_token)
+    return {tag: tokens[key] for tag, key in zip(tags, token_keys, strict=True)}
 
 
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
-    """Check which keys hold a complete result, without reading the values.
-
-    A claim is the placeholder under a key whose result is still being computed. Parts are the files
-    of a large value.
+    """Check which keys hold a complete result, reading only the header of each value.
 
     Returns:
-        The finished operation, and a flag for each key. The flag is False for a missing entry, a
-        claim, and a large value that has lost parts.
+        The finished operation, and for each key whether it has a complete result.
     """
-    yield (peek := PeekOp(encoded_keys, with_heads=True))
-    entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
-    manifests = {
-        key: found
-        for key, _, head, flags in entries
-        if head and (found := manifest_in(head, flags))
-    }
-    broken = (yield from api.store.incomplete(peek, manifests, Use.NONE)) if manifests else ()
-    return peek, [
-        version > 0 and key not in broken and not (head and is_claim(head, flags))
-        for key, version, head, flags in entries
-    ]
+    peek = PeekOp(encoded_keys, with_heads=True)
+    yield peek
+    entries = list(zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True))
+
+    # A large value is a manifest that lists separate parts, some of which may have been evicted.
+    manifests = {}
+    for key, _, header, flags in entries:
+        if header and (manifest := manifest_in(header, flags)):
+            manifests[key] = manifest
+    incomplete_keys: Container[bytes] = ()
+    if manifests:
+        incomplete_keys = yield from api.store.incomplete(peek, manifests, Use.NONE)
+
+    has_result = []
+    for key, version, header, flags in entries:
+        exists = version > 0
+        is_being_computed = header and is_claim(header, flags)
+        has_result.append(exists and not is_being_computed and key not in incomplete_keys)
+    return peek, has_result

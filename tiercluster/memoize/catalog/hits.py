@@ -1,8 +1,9 @@
-"""The hits of a client's cached functions, counted in memory until they go to the catalog."""
+"""Counts the hits of a client's cached functions in memory, and writes them to the cache later."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -12,61 +13,79 @@ from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key
 
-from .catalog import add_hits, note_uses
+from .catalog import add_hits, record_last_uses
+from .entry_keys import CatalogKeys
 
-MAX_PRICED: Final = 256  # keys of one function whose costs are looked up for one report
-_OTHERS = ""  # collects the hits beyond MAX_PRICED keys; no real key is empty
+MAX_COUNTED_KEYS: Final = 256  # keys of one function whose costs are looked up for one report
+_OTHER_KEYS = ""  # collects the hits beyond MAX_COUNTED_KEYS keys; no real key is empty
+
+_FunctionVersion = tuple[CatalogKeys, str]
 
 
 class Hits:
     """Counts the hits of all threads of a client.
 
     Attributes:
-        pending: The unreported hits, by the function's `Catalog.start` and then by key.
+        pending: The unreported hits, by function and then by key.
     """
 
     def __init__(self, *, persists_uses: bool = False) -> None:
         self._persists_uses = persists_uses
-        self.pending = defaultdict[str, Counter[Key]](Counter)
-        self._spent_s = defaultdict[tuple[str, str], float](float)  # by start and version
+        self.pending = defaultdict[CatalogKeys, Counter[Key]](Counter)
+        self._overheads_s = defaultdict[_FunctionVersion, float](float)
 
     def report_soon(self) -> None:
         """Have `report` run in a while. `HitReporter` implements this."""
 
-    def note(self, start: str, version: str, spent_s: float, *keys: Key) -> None:
-        """Count a hit on each key, and the time that the cache has taken."""
+    def add(self, function: CatalogKeys, version: str, overhead_s: float, *keys: Key) -> None:
+        """Count a hit on each key, and the time that the call has spent in the cache."""
         with fork_lock():
-            self._spent_s[start, version] += spent_s
+            self._overheads_s[function, version] += overhead_s
             is_first = not self.pending
-            counts = self.pending[start]
+            counts = self.pending[function]
             for key in keys:
-                counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
+                if len(counts) < MAX_COUNTED_KEYS or key in counts:
+                    counts[key] += 1
+                else:
+                    counts[_OTHER_KEYS] += 1
+
         if is_first:
             self.report_soon()
 
     def report(self, timeout_s: float) -> Procedure[None]:
-        """Add the pending hits to the catalog.
-
-        The catalog holds metadata about cached functions and their results, for listings and
-        explanations.
+        """Add the pending hits to the counters that are stored in the cache.
 
         If that fails they are dropped, since a second try could count them twice.
         """
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
-            by_version = self._spent_s
-            self._spent_s = defaultdict(float)
-        spent_s = defaultdict[str, float](float)
-        # One write for each namespace, because the client's rights may differ between them.
-        uses = defaultdict[str, list[tuple[str, str]]](list)
-        for (start, version), seconds in by_version.items():
-            spent_s[start] += seconds
-            uses[start.partition(":")[0]].append((start, version))
-        until = monotonic() + timeout_s
-        for versions in uses.values():  # first, as `pruning` relies on them
+            overheads_s, self._overheads_s = self._overheads_s, defaultdict(float)
+        deadline = monotonic() + timeout_s
+
+        # This comes first, because pruning deletes the results of versions that seem unused.
+        yield from self._report_versions_in_use(overheads_s.keys(), deadline)
+
+        overhead_by_function = defaultdict[CatalogKeys, float](float)
+        for (function, _version), overhead_s in overheads_s.items():
+            overhead_by_function[function] += overhead_s
+
+        for function, hits_by_key in pending.items():
+            other_hits = hits_by_key.pop(_OTHER_KEYS, 0)
+            update = add_hits(function, hits_by_key, other_hits, overhead_by_function[function])
             with suppress(TierclusterError):
-                yield from with_deadline(until, note_uses(versions, persist=self._persists_uses))
-        for start, counts in pending.items():
-            more = counts.pop(_OTHERS, 0)
+                yield from with_deadline(deadline, update)
+
+    def _report_versions_in_use(
+        self, versions: Iterable[_FunctionVersion], deadline: float
+    ) -> Procedure[None]:
+        """Store the current time as the last use of these code versions, ignoring failures."""
+        # Each namespace gets its own write, because the client's rights may differ between them.
+        keys_by_namespace = defaultdict[bytes, list[bytes]](list)
+        for function, version in versions:
+            if version:  # a function with a custom key has no version
+                keys_by_namespace[function.namespace].append(function.last_use(version))
+
+        for keys in keys_by_namespace.values():
+            write = record_last_uses(keys, persist=self._persists_uses)
             with suppress(TierclusterError):
-                yield from with_deadline(until, add_hits(start, counts, more, spent_s[start]))
+                yield from with_deadline(deadline, write)

@@ -1,4 +1,4 @@
-"""Lists the cached functions from the keys of the catalog, and reads few of its records.
+"""Lists the cached functions by scanning the catalog, which has a record for each cached result.
 
     scan the catalog --> read one record of each version --> peek at the results
                          (it names the function)             (are they there, and how large?)
@@ -10,7 +10,6 @@ of several versions is the newest. See docs/design/calls.md#the-catalog.
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -25,31 +24,22 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.operations.parts import value_size
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.keys import CATALOG, Space, decode_text, encode_text, scope_prefix
+from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_prefix
+from tiercluster.values.result_keys import ResultKey
 
 from . import catalog
-from .catalog import (
-    ENDING_BYTES,
-    VERSION_IN_KEY,
-    Catalog,
-    Uncached,
-    api_for,
-    in_batches,
-    read_entries,
-    read_records,
-)
-from .records import Record, claimed_time
+from .catalog import Catalog, Uncached, api_for, in_batches, read_entries, read_records
+from .entry_keys import UNCACHED_REASON, function_prefix_of
+from .records import NO_VERSION, Record, unverified_stored_at
 from .reports import FunctionStats, without_hash
 from .versions import current_versions
 
-MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
+MAX_LISTED_FUNCTIONS: Final = 50  # in `Listing.limited_stats`; each takes a few round trips
 # Keys that are collected and then sorted by function, since a cluster's scan mixes functions.
-MAX_HELD_KEYS: Final = 20_000
-
-_START = re.compile(re.escape(Space(CATALOG).prefix) + rb"[0-9a-f]*:[0-9a-f]{16}:")
+MAX_BUFFERED_KEYS: Final = 20_000
 
 
-class Function:
+class ListedFunction:
     """What a listing has found out about one function so far.
 
     Attributes:
@@ -57,15 +47,16 @@ class Function:
         api: The `Api` for the function's namespace, once the name is known.
     """
 
-    def __init__(self, api: Api, start: bytes) -> None:
+    def __init__(self, api: Api, catalog_prefix: bytes) -> None:
         self.name = ""
         self.api = api
-        self._start = start
-        self._uncached: Uncached | None = None
-        self._newest: dict[str, Record] = {}  # of the records that were read, by version
-        self._seen_versions: set[bytes] = set()  # versions in catalog keys, valid or not
-        self._default_versions: set[bytes] = set()  # versions known to have default keys
-        self._results = 0
+        self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
+        self._records_prefix = catalog_prefix + b"r"
+        self._last_uncached_call: Uncached | None = None
+        self._newest_records: dict[str, Record] = {}  # of those that were read, by version
+        self._seen_versions: set[str] = set()  # versions in catalog keys, valid or not
+        self._default_key_versions: set[str] = set()  # versions known to have default keys
+        self._result_count = 0
         self._bytes_by_version = Counter[str]()
 
     @property
@@ -77,154 +68,194 @@ class Function:
         return Catalog(self.api, f"{self.name}:")
 
     @property
-    def current(self) -> frozenset[str]:
-        """The function's current code versions. Valid after `Listing.find_current`."""
-        return current_versions(self._newest.values())
+    def current_versions(self) -> frozenset[str]:
+        """The function's current code versions. Valid after `Listing.find_current_versions`."""
+        return current_versions(self._newest_records.values())
 
     @property
     def typical_bytes(self) -> int:
-        """The size of one of its results."""
-        return max((record.size_bytes for record in self._newest.values()), default=0)
+        """The size of one of the function's results."""
+        return max((record.size_bytes for record in self._newest_records.values()), default=0)
 
     @property
-    def leader(self) -> bytes | None:
-        """The code version of the newest result whose metadata has been read so far.
+    def newest_version(self) -> str | None:
+        """The code version of the newest result whose record has been read so far.
 
         None if there is no such result, or if a call has run without the cache since it was stored.
         """
-        newest = max(self._newest.values(), key=lambda record: record.stored_at, default=None)
-        if newest is None or (self._uncached and self._uncached.noted_at >= newest.stored_at):
+        if not self._newest_records:
             return None
-        return newest.version.encode()
+        newest = max(self._newest_records.values(), key=lambda record: record.stored_at)
+        if self._last_uncached_call and self._last_uncached_call.noted_at >= newest.stored_at:
+            return None
+        return newest.version
 
     @property
-    def rivals(self) -> set[bytes]:
+    def other_versions(self) -> set[str]:
         """The function's code versions, except the version that so far seems to be the newest.
 
-        Not all metadata has been read, so any of these may still turn out to have a newer result.
+        Not all records have been read, so any of these may still turn out to have a newer result.
         """
-        return self._seen_versions - {self.leader}
+        return self._seen_versions - {self.newest_version}
 
-    def identify(self, keys: Sequence[bytes]) -> Procedure[dict[bytes, list[bytes]]]:
-        """Read just enough entries to learn the function's name, and a record of each new version.
-
-        A record is the metadata of one cached result, and a version identifies the function's code.
+    def identify(self, catalog_keys: Sequence[bytes]) -> Procedure[dict[str, list[bytes]]]:
+        """Learn the function's name and code versions, reading as few entries as possible.
 
         Returns:
-            The keys of the records, by version.
+            The keys of the records among ``catalog_keys``, by code version.
         """
-        if (note_key := self._start + b"u") in keys:
-            notes = yield from read_entries([note_key], catalog.parse_uncached)
-            if note := notes[note_key]:
-                self._uncached = note
-                self._take_name(note)
-        by_version = self._by_version(keys)
-        self._seen_versions.update(by_version)
-        new_versions = by_version.keys() - self._default_versions
-        yield from self._read([by_version[version][0] for version in new_versions])
-        for batch in in_batches(keys):
-            if not self.name:  # so far there were only marks, or damaged records
-                yield from self._read(batch)
-        return by_version
+        # A function that has only ever run without the cache has no records, only this entry.
+        if self._uncached_key in catalog_keys:
+            yield from self._read_last_uncached_call()
 
-    def count(self, keys: Sequence[bytes]) -> Procedure[None]:
-        """Add the number and size of the stored results that these catalog keys describe.
+        keys_by_version = self._group_record_keys_by_version(catalog_keys)
+        self._seen_versions.update(keys_by_version)
+        unread_versions = keys_by_version.keys() - self._default_key_versions
+        one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
+        yield from self._read_records(one_key_per_version)
 
-        The catalog holds metadata about cached functions and their results, for listings and
-        explanations.
-        """
-        for version, record_keys in (yield from self.identify(keys)).items():
+        # If those records were deleted or damaged, go on until one of the others has the name.
+        for batch in in_batches(catalog_keys):
+            if self.name:
+                break
+            yield from self._read_records(batch)
+        return keys_by_version
+
+    def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
+        """Add the stored results that these catalog keys describe to the function's totals."""
+        keys_by_version = yield from self.identify(catalog_keys)
+
+        for version, record_keys in keys_by_version.items():
             for batch in in_batches(record_keys):
-                if version in self._default_versions:
-                    unsized = yield from self._count_by_keys(version.decode(), batch)
-                    stored = yield from self._read(unsized)
+                if version in self._default_key_versions:
+                    yield from self._count_default_key_results(version, batch)
                 else:
-                    stored = yield from catalog.stored(self.api, (yield from self._read(batch)))
-                for record in stored:
-                    self._results += 1
-                    self._bytes_by_version[record.version] += record.size_bytes
+                    # Only its record tells the custom key of a result.
+                    records = yield from self._read_records(batch)
+                    stored_records = yield from catalog.filter_stored(self.api, records)
+                    self._add_to_totals(stored_records)
 
-    def find_newest(self, keys: Sequence[bytes], versions: Collection[bytes]) -> Procedure[None]:
-        """Find and remember the metadata of the newest result of each of these code versions."""
-        for version, record_keys in self._by_version(keys).items():
+    def find_newest_records(
+        self, catalog_keys: Sequence[bytes], versions: Collection[str]
+    ) -> Procedure[None]:
+        """Find and remember the record of the newest result of each of these code versions."""
+        for version, record_keys in self._group_record_keys_by_version(catalog_keys).items():
             if version not in versions:
                 continue
-            times = yield from read_entries(record_keys, lambda _, data: claimed_time(data))
-            newest = yield from self._read([max(times, key=times.__getitem__)])
-            # The others matter if that one is invalid, or if their keys do not tell their versions.
-            if not newest or newest[0].version.encode() != version:
-                yield from self._read([key for key in record_keys if times[key]])
 
-    def stats(self) -> Procedure[FunctionStats]:
-        hits, saved_s = yield from self.catalog.hits()
-        sizes = self._bytes_by_version
+            # Parsing only the times is much quicker than validating all the records.
+            times = yield from read_entries(record_keys, lambda _, data: unverified_stored_at(data))
+            newest_key = max(times, key=lambda key: times[key])
+            records = yield from self._read_records([newest_key])
+
+            # If that record is invalid or belongs to another version, any other may be the newest.
+            if not records or records[0].version != version:
+                yield from self._read_records([key for key in record_keys if times[key] > 0])
+
+    def read_stats(self) -> Procedure[FunctionStats]:
+        """Combine the totals that have been counted with the function's stored hit counters."""
+        counters = yield from self.catalog.read_hit_counters()
+        earlier_versions = self._bytes_by_version.keys() - self.current_versions
+
+        uncached_reason = ""
+        if self._last_uncached_call and self.newest_version is None:
+            uncached_reason = self._last_uncached_call.why
+
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
-            results=self._results,
-            size_bytes=sizes.total(),
-            earlier_bytes=sum(sizes[version] for version in sizes.keys() - self.current),
-            hits=hits,
-            saved_s=saved_s,
-            uncached=self._uncached.why if self._uncached and self.leader is None else "",
+            results=self._result_count,
+            size_bytes=self._bytes_by_version.total(),
+            earlier_bytes=sum(self._bytes_by_version[version] for version in earlier_versions),
+            hits=counters.hits,
+            saved_s=counters.saved_s,
+            uncached=uncached_reason,
         )
 
-    def _by_version(self, keys: Sequence[bytes]) -> dict[bytes, list[bytes]]:
-        """Group the keys of results' metadata records by the code version that they contain.
-
-        ``keys`` must be sorted. The records of results with custom keys get the empty version.
-        """
-        default_bytes = len(self._start) + len(b"r") + ENDING_BYTES
-        groups = defaultdict[bytes, list[bytes]](list)
-        for key in _starting_with(self._start + b"r{", keys):
-            groups[key[VERSION_IN_KEY] if len(key) == default_bytes else b""].append(key)
+    def _group_record_keys_by_version(self, sorted_keys: Sequence[bytes]) -> dict[str, list[bytes]]:
+        """Select the keys of records, and group them by the code version that they contain."""
+        groups = defaultdict[str, list[bytes]](list)
+        for key in _keys_starting_with(self._records_prefix + b"{", sorted_keys):
+            parsed = ResultKey.parse(key)
+            if parsed is not None and parsed.prefix == self._records_prefix:
+                groups[parsed.version.decode()].append(key)
+            else:
+                groups[NO_VERSION].append(key)
         return groups
 
-    def _take_name(self, entry: Record | Uncached) -> None:
+    def _learn_name(self, entry: Record | Uncached) -> None:
         if not self.name:
             self.name = entry.function
             self.api = api_for(self.api, entry.namespace)
 
-    def _read(self, keys: Sequence[bytes]) -> Procedure[list[Record]]:
-        """Read and return the valid metadata records of results under these keys.
+    def _read_last_uncached_call(self) -> Procedure[None]:
+        entries = yield from read_entries([self._uncached_key], catalog.parse_uncached)
+        entry = entries[self._uncached_key]
+        if entry is not None:
+            self._last_uncached_call = entry
+            self._learn_name(entry)
 
-        This also notes the function's name, and the newest record of each code version.
-        """
-        records = yield from read_records(keys)
+    def _read_records(self, record_keys: Sequence[bytes]) -> Procedure[list[Record]]:
+        """Return the valid records under these keys, and learn from them about the function."""
+        records = yield from read_records(record_keys)
+
         for record in records:
-            self._take_name(record)
-            if record.stored_at >= self._newest.get(record.version, record).stored_at:
-                self._newest[record.version] = record
-            if record.version and record.key[:-ENDING_BYTES] == encode_text(f"{self.name}:"):
-                self._default_versions.add(record.version.encode())
+            self._learn_name(record)
+
+            newest = self._newest_records.get(record.version)
+            if newest is None or record.stored_at >= newest.stored_at:
+                self._newest_records[record.version] = record
+
+            if self._has_default_key(record):
+                self._default_key_versions.add(record.version)
         return records
 
-    def _count_by_keys(self, version: str, keys: Sequence[bytes]) -> Procedure[list[bytes]]:
-        """Add stored results to the totals, given only the keys of their metadata records.
+    def _has_default_key(self, record: Record) -> bool:
+        """Return whether the key of a record's result is a default key of this function."""
+        if record.has_custom_key:
+            return False
+        parsed = ResultKey.parse(record.key)
+        return parsed is not None and parsed.prefix == encode_text(f"{self.name}:")
 
-        Return the record keys of the results whose size the store does not know. The caller must
-        read those records, and count those results itself.
+    def _count_default_key_results(
+        self, version: str, record_keys: Sequence[bytes]
+    ) -> Procedure[None]:
+        """Add results to the totals, mostly without reading their records.
+
+        A default key differs from the key of its record only in the prefix, so the results can be
+        looked up directly. A record is read only if the store does not know the result's size.
         """
         prefix = self.api.space.starting_with(f"{self.name}:")
-        result_keys = [prefix + key[-ENDING_BYTES:] for key in keys]
-        peek, are_there = yield from catalog.peek_results(self.api, result_keys)
-        invalid = yield from catalog.invalidated(self.api, compress(peek.heads, are_there))
-        unsized = []
-        sizes = []
-        entries = zip(keys, peek.heads, peek.sizes, strict=True)
-        for key, head, entry_bytes in compress(entries, are_there):
-            if head in invalid:
+        result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
+        peek, has_result = yield from catalog.peek_results(self.api, result_keys)
+        invalidated = yield from catalog.find_invalidated(
+            self.api, compress(peek.heads, has_result)
+        )
+
+        keys_of_unknown_size = []
+        entries = zip(record_keys, peek.heads, peek.sizes, strict=True)
+        for record_key, header, entry_bytes in compress(entries, has_result):
+            if header in invalidated:
                 continue
-            if size_bytes := value_size(head, entry_bytes):
-                sizes.append(size_bytes)
+            size_bytes = value_size(header, entry_bytes)
+            if size_bytes:
+                self._result_count += 1
+                self._bytes_by_version[version] += size_bytes
             else:
-                unsized.append(key)
-        self._results += len(sizes)
-        self._bytes_by_version[version] += sum(sizes)
-        return unsized
+                keys_of_unknown_size.append(record_key)
+
+        records = yield from self._read_records(keys_of_unknown_size)
+        self._add_to_totals(records)
+
+    def _add_to_totals(self, records: Sequence[Record]) -> None:
+        self._result_count += len(records)
+        for record in records:
+            self._bytes_by_version[record.version] += record.size_bytes
 
 
-Visit = Callable[[Function, Sequence[bytes]], Procedure[object]]  # gets sorted keys of its entries
+# Is called with a function, and some of the keys of its catalog entries in sorted order.
+Visitor = Callable[[ListedFunction, Sequence[bytes]], Procedure[object]]
+_KeysByFunction = Mapping[ListedFunction, Sequence[bytes]]
 
 
 class Listing:
@@ -237,109 +268,154 @@ class Listing:
         self, api: Api, *, everywhere: bool = False, on_keys: OnKeys = ignore_keys
     ) -> None:
         self._api = api
-        self._own = api_for(api, CATALOG)
-        self._scope = "" if everywhere else scope_prefix(api.space.name)
+        self._catalog_api = api_for(api, CATALOG)
+        self._scan_prefix = "" if everywhere else scope_prefix(api.space.name)
         self._on_keys = on_keys
-        self._functions: dict[bytes, Function] = {}  # by the start of their entries' keys
+        self._functions: dict[bytes, ListedFunction] = {}  # by the prefix of their catalog keys
 
-    def functions(self, visit: Visit = Function.identify) -> Procedure[list[Function]]:
-        """Pass each function's catalog keys to ``visit``, in portions, and return the functions.
+    def functions(
+        self, visit: Visitor = ListedFunction.identify
+    ) -> Procedure[list[ListedFunction]]:
+        """Scan the catalog, pass each function's keys to ``visit``, and return the functions.
 
-        The catalog holds metadata about cached functions and their results, for listings and
-        explanations.
-
-        A function whose name no valid entry has revealed is left out.
+        A function with many keys is visited several times. One whose name is in no valid entry is
+        left out of the returned list.
         """
-        scan = scans.KeyScan(self._own, self._scope, None, None)
+        scan = scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
         while not scan.is_done:
-            keys: list[bytes] = []
-            while not scan.is_done and len(keys) < MAX_HELD_KEYS:
+            buffered_keys: list[bytes] = []
+            while not scan.is_done and len(buffered_keys) < MAX_BUFFERED_KEYS:
                 page = yield from scan.encoded_keys()
-                keys += page
+                buffered_keys += page
                 self._on_keys(len(page))
-            for function, own_keys in self._by_function(keys):
-                yield from visit(function, own_keys)
+
+            for function, catalog_keys in self._group_by_function(buffered_keys):
+                yield from visit(function, catalog_keys)
+
         return [function for function in self._functions.values() if function.name]
 
-    def find_current(self, functions: Collection[Function]) -> Procedure[None]:
+    def find_current_versions(self, functions: Collection[ListedFunction]) -> Procedure[None]:
         """Determine which code versions of these functions are current.
 
         The records of the version that seems to be the newest are read only if another version
         turns out to be newer.
         """
-        first = {function: function.rivals for function in functions}
-        yield from self._find_newest(first)
-        overtaken = {function: function.rivals - first[function] for function in functions}
-        yield from self._find_newest(overtaken)
+        checked = {function: function.other_versions for function in functions}
+        yield from self._find_newest_records(checked)
+
+        overtaken = {
+            function: function.other_versions - checked[function] for function in functions
+        }
+        yield from self._find_newest_records(overtaken)
 
     def stats(self) -> Procedure[list[FunctionStats]]:
-        """Return the figures of all functions, largest first."""
-        functions = yield from self.functions(Function.count)
-        yield from self.find_current(functions)
-        found = []
-        for function in functions:
-            found.append((yield from function.stats()))
-        return _largest_first(found)
+        """Return the statistics of all functions, largest first."""
+        functions = yield from self.functions(ListedFunction.count_results)
+        yield from self.find_current_versions(functions)
 
-    def limited_stats(self, most: int) -> Procedure[tuple[list[FunctionStats], bool]]:
-        """Compute `stats` with bounded effort, from the first ``most`` catalog entries.
+        all_stats = []
+        for function in functions:
+            all_stats.append((yield from function.read_stats()))
+        return _largest_first(all_stats)
+
+    def limited_stats(self, max_keys: int) -> Procedure[tuple[list[FunctionStats], bool]]:
+        """Compute `stats` with bounded effort, from the first ``max_keys`` catalog entries.
 
         Returns:
-            The figures of up to `MAX_CHECKED` functions that seem largest and are read in time, and
-            whether anything was left out.
+            The statistics of those `MAX_LISTED_FUNCTIONS` functions that seem largest, as far as
+            they could be read in time, and whether anything was left out.
         """
-        until = monotonic() + self._api.options.timeout / 2
-        keys = yield from scans.all_keys(self._own, self._scope, most)
-        groups = dict(self._by_function(keys))
-        estimates: dict[Function, int] = {}
-        found = []
+        estimate_deadline = monotonic() + self._api.options.timeout / 2
+        keys = yield from scans.all_keys(self._catalog_api, self._scan_prefix, max_keys)
+        keys_by_function = dict(self._group_by_function(keys))
+
+        all_stats = []
+        functions_to_list = len(keys_by_function)
         with suppress(DeadlineExceeded):
-            for function in sorted(groups, key=lambda function: -len(groups[function])):
-                if monotonic() <= until:
-                    by_version = yield from function.identify(groups[function])
-                    records = sum(map(len, by_version.values()))
-                    estimates[function] = records * function.typical_bytes
-            named = [function for function in estimates if function.name]
-            for function in sorted(named, key=estimates.__getitem__, reverse=True)[:MAX_CHECKED]:
-                yield from function.count(groups[function])
-                if rivals := function.rivals:
-                    yield from function.find_newest(groups[function], rivals)
-                    yield from function.find_newest(groups[function], function.rivals - rivals)
-                found.append((yield from function.stats()))
-        nameless = [function for function in estimates if not function.name]
-        is_partial = len(keys) == most or len(found) + len(nameless) < len(groups)
-        return _largest_first(found), is_partial
+            sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
-    def _find_newest(self, versions: Mapping[Function, set[bytes]]) -> Procedure[None]:
+            # A function without a name has no valid entries, so there is nothing to list.
+            named = [function for function in sizes if function.name]
+            functions_to_list -= len(sizes) - len(named)
+
+            named.sort(key=lambda function: sizes[function], reverse=True)
+            for function in named[:MAX_LISTED_FUNCTIONS]:
+                stats = yield from _compute_stats(function, keys_by_function[function])
+                all_stats.append(stats)
+
+        is_partial = len(keys) == max_keys or len(all_stats) < functions_to_list
+        return _largest_first(all_stats), is_partial
+
+    def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:
+        """Scan the catalog again for the newest record of each of these versions, if any."""
+
+        def visit(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[None]:
+            return function.find_newest_records(keys, versions.get(function, ()))
+
         if any(versions.values()):
-            yield from self.functions(
-                lambda function, keys: function.find_newest(keys, versions.get(function, ()))
-            )
+            yield from self.functions(visit)
 
-    def _by_function(self, keys: Sequence[bytes]) -> Iterator[tuple[Function, Sequence[bytes]]]:
-        keys = sorted(keys)
-        at = 0
-        while at < len(keys):
-            if not (match := _START.match(keys[at])):  # such as a script's permit
-                at += 1
+    def _group_by_function(
+        self, catalog_keys: Sequence[bytes]
+    ) -> Iterator[tuple[ListedFunction, Sequence[bytes]]]:
+        """Yield each function that has entries among these keys, with its keys in sorted order."""
+        sorted_keys = sorted(catalog_keys)
+        index = 0
+        while index < len(sorted_keys):
+            prefix = function_prefix_of(sorted_keys[index])
+            if prefix is None:  # the entry does not belong to a single function
+                index += 1
                 continue
-            start = match[0]
-            if start not in self._functions:
-                self._functions[start] = Function(self._api, start)
-            own_keys = _starting_with(start, keys)
-            yield self._functions[start], own_keys
-            at += len(own_keys)
+
+            if prefix not in self._functions:
+                self._functions[prefix] = ListedFunction(self._api, prefix)
+
+            function_keys = _keys_starting_with(prefix, sorted_keys)
+            yield self._functions[prefix], function_keys
+            index += len(function_keys)
 
 
-def is_named(full: str, name: str) -> bool:
+def _estimate_sizes(
+    keys_by_function: _KeysByFunction, deadline: float
+) -> Procedure[dict[ListedFunction, int]]:
+    """Estimate how many bytes each function stores, for as many functions as time allows."""
+    functions = list(keys_by_function)
+    functions.sort(key=lambda function: len(keys_by_function[function]), reverse=True)
+
+    sizes = {}
+    for function in functions:
+        if monotonic() > deadline:
+            break
+        keys_by_version = yield from function.identify(keys_by_function[function])
+        record_count = sum(len(keys) for keys in keys_by_version.values())
+        sizes[function] = record_count * function.typical_bytes
+    return sizes
+
+
+def _compute_stats(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[FunctionStats]:
+    """Compute the statistics of one function from the given keys of its catalog entries."""
+    yield from function.count_results(keys)
+
+    # These are the two passes of `Listing.find_current_versions`, without the scans.
+    other_versions = function.other_versions
+    if other_versions:
+        yield from function.find_newest_records(keys, other_versions)
+        yield from function.find_newest_records(keys, function.other_versions - other_versions)
+    return (yield from function.read_stats())
+
+
+def matches_name(full_name: str, name: str) -> bool:
     """Return whether ``name`` matches a full name. It may omit the module and the ``@`` suffix."""
-    return name in (full, without_hash(full)) or f".{full.partition('@')[0]}".endswith(f".{name}")
+    if name in (full_name, without_hash(full_name)):
+        return True
+    dotted_name = full_name.partition("@")[0]
+    return f".{dotted_name}".endswith(f".{name}")
 
 
-def _starting_with(prefix: bytes, sorted_keys: Sequence[bytes]) -> Sequence[bytes]:
-    beyond = prefix[:-1] + bytes((prefix[-1] + 1,))
-    return sorted_keys[bisect_left(sorted_keys, prefix) : bisect_left(sorted_keys, beyond)]
+def _keys_starting_with(prefix: bytes, sorted_keys: Sequence[bytes]) -> Sequence[bytes]:
+    next_prefix = prefix[:-1] + bytes([prefix[-1] + 1])
+    return sorted_keys[bisect_left(sorted_keys, prefix) : bisect_left(sorted_keys, next_prefix)]
 
 
-def _largest_first(found: list[FunctionStats]) -> list[FunctionStats]:
-    return sorted(found, key=lambda stats: (-stats.size_bytes, stats.name))
+def _largest_first(all_stats: list[FunctionStats]) -> list[FunctionStats]:
+    return sorted(all_stats, key=lambda stats: (-stats.size_bytes, stats.name))

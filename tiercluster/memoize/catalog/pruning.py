@@ -7,10 +7,9 @@ See docs/design/calls.md#the-catalog.
 
 from __future__ import annotations
 
-import re
 import time
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from tiercluster.calls import scans
@@ -20,13 +19,12 @@ from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG
 
-from .catalog import Catalog, api_for, parse_count, read_entries
-from .records import claimed_time
-from .versions import python_of
+from .catalog import api_for, code_version_in, parse_count, read_entries
+from .entry_keys import catalog_keys_for, version_of_entry
+from .records import unverified_stored_at
+from .versions import python_release_of
 
 UNUSED_S: Final = 30 * 24 * 3600.0  # by default, code that was used more recently keeps its results
-
-_VERSION = re.compile(rb"(?:\{[0-9a-f]{32}\}:(\w{16}):[0-9a-f]{32}|:[tv](\w{16}))\Z")
 
 
 class Pruning:
@@ -37,9 +35,9 @@ class Pruning:
 
     def __init__(self, api: Api, prefix: str, on_keys: OnKeys = ignore_keys) -> None:
         self._api = api
-        self._own = api_for(api, CATALOG)
-        self._prefix = prefix
-        self._start = Catalog(api, prefix).start
+        self._catalog_api = api_for(api, CATALOG)
+        self._results_prefix = prefix + "{"
+        self._catalog_prefix = catalog_keys_for(api.space.name, prefix).prefix
         self._on_keys = on_keys
 
     def run(self, unused_s: float, *, is_dry: bool, current: str | None = None) -> Procedure[int]:
@@ -47,66 +45,96 @@ class Pruning:
 
         Args:
             unused_s: For how long a version must have been unused.
-            is_dry: Only count.
-            current: The caller's version, which stays, as do all of another Python. By default,
-                the last version that each Python has used stays.
+            is_dry: Only count the results, and delete nothing.
+            current: The caller's code version, if it has one. See `_superseded_versions`.
 
         Raises:
             Unavailable: An outage hides some entries, which may show that a version is in use.
         """
-        since = time.time() - unused_s
+        cutoff = time.time() - unused_s
         yield from self._api.store.check_listable()
-        uses = yield from self._last_uses(since)
-        ordered = sorted(uses, key=uses.__getitem__) if current is None else [current]
-        kept = {python_of(version): version for version in ordered}
-        earlier = (version for version in uses if kept.get(python_of(version), version) != version)
-        unused = {version for version in earlier if uses[version] <= since}
-        count = yield from self._delete(self._api, self._prefix + "{", unused, is_dry=is_dry)
+        last_uses = yield from self._read_last_uses(cutoff)
+
+        superseded = _superseded_versions(last_uses, current)
+        unused = {version for version in superseded if last_uses[version] <= cutoff}
+
+        count = yield from self._delete(self._api, self._results_prefix, unused, is_dry=is_dry)
         if not is_dry:
-            yield from self._delete(self._own, self._start, unused, is_dry=False)
+            yield from self._delete(self._catalog_api, self._catalog_prefix, unused, is_dry=False)
         return count
 
-    def _last_uses(self, since: float) -> Procedure[dict[str, float]]:
+    def _read_last_uses(self, cutoff: float) -> Procedure[dict[str, float]]:
         """Return the Unix time at which each code version last stored a result or had a hit.
 
-        For a version that was used after ``since``, the search stops early, so its time may not be
-        the latest.
+        Once a version is known to have been used after ``cutoff``, no more of its entries are read.
+        So its time may not be the latest.
         """
-        uses = defaultdict[str, float](float)
-        scan = scans.KeyScan(self._own, self._start, None, None)
+        last_uses = defaultdict[str, float](float)
+        scan = scans.KeyScan(self._catalog_api, self._catalog_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
-            keys = [key for key in page if (version := _version_in(key)) and uses[version] <= since]
-            for key, used_at in (yield from read_entries(keys, _time_in)).items():
-                version = _version_in(key)
-                uses[version] = max(uses[version], used_at)
-        return uses
+
+            versions_by_key = {}
+            for key in page:
+                version = _version_in_key(key)
+                if version is not None and last_uses[version] <= cutoff:
+                    versions_by_key[key] = version
+
+            times = yield from read_entries(list(versions_by_key), _parse_time_of_use)
+            for key, version in versions_by_key.items():
+                last_uses[version] = max(last_uses[version], times[key])
+        return last_uses
 
     def _delete(
         self, api: Api, prefix: str, versions: Collection[str], *, is_dry: bool
     ) -> Procedure[int]:
-        # An outage may have begun during the last scan, on which this step relies.
+        """Delete and count the keys under ``prefix`` that belong to one of these code versions."""
+        # If an outage began during the previous scan, that scan may have missed a recent use.
         yield from api.store.check_listable()
+
         count = 0
-        scan = scans.KeyScan(api, prefix, None, None)
+        scan = scans.KeyScan(api, prefix, match=None, limit=None)
         while versions and not scan.is_done:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
-            keys = [key for key in page if _version_in(key) in versions]
+
+            keys = [key for key in page if _version_in_key(key) in versions]
             if is_dry:
                 count += len(keys)
             elif keys:
-                yield (delete := DeleteOp(keys))
+                delete = DeleteOp(keys)
+                yield delete
                 count += sum(delete.found)
         return count
 
 
-def _version_in(encoded_key: bytes) -> str:
-    """Return the version in the key of a result or of an entry of the catalog; empty if none."""
-    found = _VERSION.search(encoded_key)
-    return (found[1] or found[2]).decode() if found else ""
+def _superseded_versions(last_uses: Mapping[str, float], current: str | None) -> list[str]:
+    """Return the code versions that another version for the same Python release has replaced.
+
+    If ``current`` is given, it replaces the other versions of its Python release, and the versions
+    of other releases all stay. Otherwise the version that each release has used last stays.
+    """
+    if current is None:
+        oldest_first = sorted(last_uses, key=lambda version: last_uses[version])
+        latest_by_python = {python_release_of(version): version for version in oldest_first}
+    else:
+        latest_by_python = {python_release_of(current): current}
+
+    superseded = []
+    for version in last_uses:
+        latest = latest_by_python.get(python_release_of(version))
+        if latest is not None and version != latest:
+            superseded.append(version)
+    return superseded
 
 
-def _time_in(encoded_key: bytes, data: bytes | None) -> float:
-    return parse_count(encoded_key, data) / 1e6 or claimed_time(data)
+def _version_in_key(encoded_key: bytes) -> str | None:
+    """Return the code version in the key of a result or of a catalog entry, if it has one."""
+    return code_version_in(encoded_key) or version_of_entry(encoded_key)
+
+
+def _parse_time_of_use(encoded_key: bytes, data: bytes | None) -> float:
+    """Return the Unix time in an entry for the last hit, or in a record; 0 in any other entry."""
+    last_hit_us = parse_count(encoded_key, data)
+    return last_hit_us / 1e6 if last_hit_us else unverified_stored_at(data)

@@ -1,4 +1,4 @@
-"""The record of one result in the catalog (`catalog.py`).
+"""The *record* of a cached result: the catalog entry that describes it.
 
 A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
 """
@@ -25,8 +25,9 @@ MAX_SYMBOLS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
 MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 24  # CBOR items in an entry; a symbol takes three
-KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
-BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
+LONG_RETENTION_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
+SHORT_RETENTION_S: Final = 600.0  # the same for a cheap result, of which there may be millions
+NO_VERSION: Final = ""  # the code version of a result with a custom key
 
 _Seconds = Annotated[float, Range(0, 2**40)]
 Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
@@ -38,7 +39,7 @@ class Record:
     """Metadata about one cached result, for listings and for explanations of misses.
 
     Attributes:
-        version: The version of the function's code; empty for a custom key.
+        version: The version of the function's code, or `NO_VERSION`.
         arguments: A preview of the arguments.
         stored_at: The Unix time of the write.
         cost_s: The time that the result took to compute.
@@ -64,46 +65,46 @@ class Record:
     pattern: KeyPattern | None = None
 
     @property
+    def has_custom_key(self) -> bool:
+        return self.version == NO_VERSION
+
+    @property
     def age_s(self) -> float:
         return max(time.time() - self.stored_at, 0.0)
 
     @property
-    def kept_s(self) -> float:
+    def retention_s(self) -> float:
         """How long the record outlives its result, so that a miss can be explained."""
-        return KEPT_S if self.cost_s >= COSTLY_S else BRIEFLY_KEPT_S
+        return LONG_RETENTION_S if self.cost_s >= COSTLY_S else SHORT_RETENTION_S
 
 
 # Records that were written before ``busy_s`` lack it.
 _form_of: Callable[[type], codec.Form] = cache(partial(codec.record, omits_defaults=True))
-_STORED_AT = [field.name for field in fields(Record)].index("stored_at")
+_STORED_AT_INDEX = [field.name for field in fields(Record)].index("stored_at")
 
 
-def claimed_time(data: bytes | None) -> float:
-    """Return the Unix time of writing from a result's serialized metadata; 0 if it has none.
+def unverified_stored_at(data: bytes | None) -> float:
+    """Return the `Record.stored_at` in a serialized record; 0 if it has none.
 
     The other fields are not validated, which saves time.
     """
     try:
-        stored_at = _plain(data)[_STORED_AT]
+        stored_at = _decode_cbor(data)[_STORED_AT_INDEX]
     except (ValueError, TypeError, IndexError):
         return 0.0
     return stored_at if type(stored_at) is float and stored_at > 0 else 0.0
 
 
-def _plain(data: bytes | None) -> Any:
+def parse_entry(entry_type: type[T], data: bytes | None) -> T | None:
+    """Parse and validate a catalog entry; None if it is missing or invalid."""
+    try:
+        entry: T = _form_of(entry_type).unpack(_decode_cbor(data))
+    except ValueError:  # a tombstone, an entry from another release, or a forged one
+        return None
+    return entry
+
+
+def _decode_cbor(data: bytes | None) -> Any:
     if data and len(data) <= MAX_ENTRY_ITEMS:  # too short to have too many items
         return codec.parse(data)
     return codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS)
-
-
-def unpacked(kind: type[T], data: bytes | None) -> T | None:
-    """Parse a catalog entry as a ``kind``; None if it is missing or invalid.
-
-    The catalog holds metadata about cached functions and their results, for listings and
-    explanations.
-    """
-    try:
-        entry: T = _form_of(kind).unpack(_plain(data))
-    except ValueError:  # a mark, from another release, or forged
-        return None
-    return entry

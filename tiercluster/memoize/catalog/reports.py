@@ -1,4 +1,4 @@
-"""What cached functions tell about themselves: explanations and listings."""
+"""The explanations and listings that users get about cached functions, and their formatting."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ class Explanation:
 
     def __repr__(self) -> str:
         verdict = "hit" if self else f"miss, {self.reason}"
-        return visible(": ".join(filter(None, (self.function, verdict, self.detail))))
+        parts = [part for part in (self.function, verdict, self.detail) if part]
+        return escape_unprintable(": ".join(parts))
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,31 +128,52 @@ def short_names(names: Iterable[str]) -> dict[str, str]:
     return {name: short if uses[short] == 1 else name for name, short in shortened.items()}
 
 
-def cells(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> tuple[str, ...]:
+def format_row(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> tuple[str, ...]:
     """Format a row for `RESULT_HEADINGS` or `FUNCTION_HEADINGS`, given the `short_names`."""
-    size = short_size(row.size_bytes)
     if isinstance(row, CachedResult):
-        code = "current" if row.is_current else "earlier"
-        arguments = visible(row.arguments) or "-"
-        return arguments, size, short_time(row.age_s), duration(row.cost_s), code
-    earlier = short_size(row.earlier_bytes) if row.earlier_bytes else "-"
-    name = names[row.name]
-    if row.uncached:
-        name += f" (runs uncached: {row.uncached})"
-    return visible(name), f"{row.results:,}", size, earlier, f"{row.hits:,}", duration(row.saved_s)
+        return _format_result(row)
+    return _format_function(row, names[row.name])
 
 
-def visible(text: str) -> str:
+def _format_result(result: CachedResult) -> tuple[str, ...]:
+    return (
+        escape_unprintable(result.arguments) or "-",
+        short_size(result.size_bytes),
+        short_time(result.age_s),
+        format_duration(result.cost_s),
+        "current" if result.is_current else "earlier",
+    )
+
+
+def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
+    """Return the cells of a function's row, in the order of `FUNCTION_HEADINGS`."""
+    if stats.uncached:
+        name += f" (runs uncached: {stats.uncached})"
+
+    return (
+        escape_unprintable(name),
+        f"{stats.results:,}",
+        short_size(stats.size_bytes),
+        short_size(stats.earlier_bytes) if stats.earlier_bytes else "-",
+        f"{stats.hits:,}",
+        format_duration(stats.saved_s),
+    )
+
+
+def escape_unprintable(text: str) -> str:
     """Escape control characters, since any writer of the cache may have chosen the text."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
+    """Format a duration that may be negative, in milliseconds if it is under a second."""
     if round(seconds, 3) < 0:
-        return f"-{duration(-seconds)}"
-    return f"{seconds * 1000:z.0f} ms" if seconds < 1 else short_time(seconds)
+        return f"-{format_duration(-seconds)}"
+    if seconds < 1:
+        return f"{seconds * 1000:z.0f} ms"
+    return short_time(seconds)
 
 
 class Table(list[R]):
@@ -161,40 +183,58 @@ class Table(list[R]):
         super().__init__(rows)
         self._headings = headings
 
-    def _lines(self) -> list[Sequence[str]]:
+    def _format_cells(self) -> list[Sequence[str]]:
+        """Return the text of each cell, line by line, beginning with the headings."""
         lines: list[Sequence[str]] = [[heading.lstrip("#") for heading in self._headings]]
+
         names = short_names(row.name for row in self if isinstance(row, FunctionStats))
-        lines += (cells(row, names) for row in self[:MAX_PRINTED_ROWS])
-        if (more := len(self) - MAX_PRINTED_ROWS) > 0:
-            lines.append([f"and {more:,} more", *[""] * (len(self._headings) - 1)])
+        lines += [format_row(row, names) for row in self[:MAX_PRINTED_ROWS]]
+
+        omitted_rows = len(self) - MAX_PRINTED_ROWS
+        if omitted_rows > 0:
+            empty_cells = [""] * (len(self._headings) - 1)
+            lines.append([f"and {omitted_rows:,} more", *empty_cells])
         return lines
 
     def __repr__(self) -> str:
-        lines = self._lines()
-        formats = [
-            f"{'>' if heading[0] == '#' else '<'}{max(len(line[at]) for line in lines)}"
-            for at, heading in enumerate(self._headings)
-        ]
-        return "\n".join("  ".join(map(format, line, formats)).rstrip() for line in lines)
+        lines = self._format_cells()
+        widths = [max(len(cell) for cell in column) for column in zip(*lines, strict=True)]
+
+        text_lines = []
+        for line in lines:
+            padded_cells = [
+                cell.rjust(width) if _is_numeric(heading) else cell.ljust(width)
+                for heading, cell, width in zip(self._headings, line, widths, strict=True)
+            ]
+            text_lines.append("  ".join(padded_cells).rstrip())
+        return "\n".join(text_lines)
 
     def _repr_html_(self) -> str:
-        return _html(self._headings, self._lines())
+        return _html_table(self._headings, self._format_cells())
+
+
+def _is_numeric(heading: str) -> bool:
+    return heading.startswith("#")
 
 
 def summary_html(kind: str, name: str, facts: Mapping[str, object]) -> str:
     """Return an HTML table of facts about one object, for display in a notebook."""
     rows = [(label, str(fact)) for label, fact in facts.items()]
-    return _html((kind, kind), [(kind, name), *rows])
+    return _html_table(headings=(kind, kind), lines=[(kind, name), *rows])
 
 
-def _html(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+def _html_table(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+    """Return a table with the first line as its head. ``headings`` only decide the alignment."""
+    head = _html_row("th", headings, lines[0])
+    body = "".join(_html_row("td", headings, line) for line in lines[1:])
+    return f"<table><thead>{head}</thead><tbody>{body}</tbody></table>"
+
+
+def _html_row(tag: str, headings: Sequence[str], line: Sequence[str]) -> str:
     from html import escape  # noqa: PLC0415 - only notebooks need it
 
-    def row(tag: str, line: Sequence[str]) -> str:
-        sides = ("right" if heading[0] == "#" else "left" for heading in headings)
-        cell = f'<{tag} style="text-align: {{}}">{{}}</{tag}>'
-        return f"<tr>{''.join(map(cell.format, sides, map(escape, line)))}</tr>"
-
-    head, *rest = lines
-    body = "".join(row("td", line) for line in rest)
-    return f"<table><thead>{row('th', head)}</thead><tbody>{body}</tbody></table>"
+    cells = []
+    for heading, text in zip(headings, line, strict=True):
+        side = "right" if _is_numeric(heading) else "left"
+        cells.append(f'<{tag} style="text-align: {side}">{escape(text)}</{tag}>')
+    return f"<tr>{''.join(cells)}</tr>"

@@ -180,7 +180,7 @@ class Orphans(Job):
         # 2. A caller computes it again, and stores a new record.
         # 3. We retire that record, and the result would soon be missing from the listings.
         asked = [
-            (namespaced_key(record.namespace, record.key), row, record.kept_s)
+            (namespaced_key(record.namespace, record.key), row, record.retention_s)
             for row in rows
             if (record := _record_in(row))
         ]
@@ -195,5 +195,7 @@ def _record_in(row: Record) -> records.Record | None:
     A record is forged if it names another namespace than its key does. Retiring it would tell its
     writer which keys exist in that namespace.
     """
-    record = records.unpacked(records.Record, row.value) if row.key.startswith(_CATALOG) else None
+    if not row.key.startswith(_CATALOG):
+        return None
+    record = records.parse_entry(records.Record, row.value)
     return record if record and record.namespace == scope_of(row.key) else None

@@ -51,7 +51,7 @@ def store_result(nodes: Nodes, name: str, data: bytes, namespace: bytes = b"") -
 
 
 def listed(nodes: Nodes) -> list[str]:
-    return [one.key for one in nodes.run(catalog.Catalog(nodes.api, "f:").results(""))]
+    return [one.key for one in nodes.run(catalog.Catalog(nodes.api, "f:").list_results(""))]
 
 
 def peeked(nodes: Nodes, name: str) -> PeekOp:
@@ -102,7 +102,7 @@ def test_a_result_that_has_gone_leaves_the_ledgers_of_all_holders(
     assert listed(three) == ["stays"]
     three.wait(2 * SOON_S)
     assert three.count("persistent_entries") == 2 * 2
-    assert three.run(catalog.Catalog(three.api, "f:").record("k")), "to explain the miss"
+    assert three.run(catalog.Catalog(three.api, "f:").read_record("k")), "to explain the miss"
 
 
 def test_a_claim_is_not_listed_as_a_result(three: Nodes) -> None:
