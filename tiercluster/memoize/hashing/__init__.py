@@ -1,12 +1,16 @@
 """Fingerprints: hashes of values that are the same in every process.
 
 fingerprints       the walk through a value; start here
-columns            many values of one class at once
+labels             unique names for the functions and classes in a value
+columns            hashing many values of one class at once
+set_order          an order for the members of a set that is the same in every process
 states, models     what an object consists of: the general rule, and its exceptions
-bookkeeping        the attributes of libraries' objects that do not count
-clients, secrets   what counts of an API client, and which credentials do not
+callables          how to identify functions, and the objects that decorators wrap them in
+type_hints         what a type hint consists of
+bookkeeping        the attributes of libraries' objects that are left out
+clients, secrets   which settings of an API client are hashed, and which credentials are not
 constants          the values that were declared not to change
 references         the files and environment variables that an object names
-cache_attributes   which attributes of an object are its own caches
-changes            whether a function has changed a value, or only filled those caches
+cache_attributes   which attributes of an object are its internal caches
+changes            whether a function has mutated a value, or has only filled those caches
 """

@@ -1,7 +1,7 @@
-"""The attributes in which libraries keep notes that do not affect their objects' results.
+"""Lists the attributes that libraries use only for bookkeeping, and that do not affect results.
 
-Such notes change with use, or differ among processes, so keys leave them out. All other attributes
-count: what a later version of a library adds can cost a miss, but never gives a wrong result.
+These attributes change with use, or differ among processes, so keys leave them out. All others are
+hashed: one that a later version of a library adds can cause a miss, but never a wrong result.
 Before adding a name, read each use of it in the library, and add a real object to
 tests/unit/memoize/real_models.py.
 """
@@ -19,10 +19,10 @@ BOOKKEEPING: Final[Mapping[str, tuple[str, ...]]] = {
     "faiss.IndexBinary": ("referenced_objects",),
     "scipy": ("_has_sorted_indices", "_has_canonical_format"),
     "sentence_transformers": (
-        *("model_card_data", "_model_card_vars", "_model_card_text"),
-        *("_prompt_length_mapping", "_method_signature_cache", "_chat_template_suffix_cache"),
+        "model_card_data", "_model_card_vars", "_model_card_text",
+        "_prompt_length_mapping", "_method_signature_cache", "_chat_template_suffix_cache",
     ),
-    # Their first use turns off ``training``, which they never read. That of their layers counts.
+    # Their first use turns off ``training``, which they never read. Their layers' flag is hashed.
     "sentence_transformers.CrossEncoder": ("training",),
     "sentence_transformers.Dense": ("training",),
     "sentence_transformers.Normalize": ("training",),
@@ -54,5 +54,6 @@ def class_and_base_names(kind: type) -> list[str]:
 
 def is_bookkeeping(kind: type, name: str) -> bool:
     """Return whether `BOOKKEEPING` lists an attribute for a class."""
-    owners = (*class_and_base_names(kind), *map(package_of, kind.__mro__))
+    packages = [package_of(base) for base in kind.__mro__]
+    owners = class_and_base_names(kind) + packages
     return any(name in BOOKKEEPING.get(owner, ()) for owner in owners)

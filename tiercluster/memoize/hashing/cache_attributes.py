@@ -1,8 +1,8 @@
-"""Which attributes of an object are caches, judged by their names and by the code of its class.
+"""Decides which attributes of an object are internal caches, by inspecting its class's bytecode.
 
 A function that only fills a cache has not changed its argument. The state alone cannot tell:
 ``graph.add_node(k)`` and ``self._squares[k] = k * k`` both add an item to a private dict. But the
-code of a cache has a form of its own: it looks first, and writes only what it has not found.
+code of a cache has a typical form: it checks first, and writes only what it has not found.
 See docs/design/keys.md#arguments.
 """
 
@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
 from enum import Enum, auto
 from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
@@ -19,92 +21,156 @@ from typing import Any, Final
 from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
-from tiercluster.values.classes import MAX_CLASSES
+from tiercluster.values.classes import MAX_CLASSES, package_of
+from tiercluster.values.shapes import library_name
 
 from .bookkeeping import is_bookkeeping
 
-MAX_WRAPPERS: Final = 8  # decorators around a method that are looked through
+MAX_WRAPPERS: Final = 8  # the most decorators around a method that are looked through
 
 _CACHE_NAME = re.compile(r"(?:^|_)(?:cache[ds]?|memos?|memoized)(?:_|$)")
+_PRIVATE_NAME = re.compile("_[^_]")
 _CONSTRUCTORS = ("__init__", "__post_init__", "__setstate__")
-_MUTATOR = re.compile(r"(partial_)?fit\w*|train|step|update|append|extend|insert|(add|set)\w*")
-_EMPTY_SOURCES = ("LOAD_CONST", "BUILD_MAP")
+_MUTATING_METHOD = re.compile(
+    r"(partial_)?fit\w*|train|step|update|append|extend|insert|(add|set)\w*"
+)
 
 
 class Role(Enum):
     """The purpose of an attribute: ordinary state, or some kind of cache."""
 
     STATE = auto()
-    PROPERTY = auto()  # the value of a `functools.cached_property`, or of its like
+    PROPERTY = auto()  # the value of a `functools.cached_property`, or of a similar descriptor
     LAZY = auto()  # ``if self._model is None: self._model = load()``
     MEMO = auto()  # ``if key not in self._found: self._found[key] = ...``, or named like a cache
     NOTE = auto()  # what a library adds to a finished object, such as the time of its last use
-    SCRATCH = auto()  # its hash, a library's `bookkeeping`, or what its ``__exit__`` will restore
+    SCRATCH = auto()  # a cached hash, a library's `bookkeeping`, or what ``__exit__`` will restore
 
 
-class _Write(Enum):
+class _WriteKind(Enum):
     """The kind of one write to an attribute, as seen in a method's bytecode."""
 
-    LOAD = auto()  # fills a missing attribute, using nothing but the object itself
-    RELOAD = auto()  # the same without a check, which the method's caller may have made
-    REMEMBER = auto()  # stores a missing item, which the method also reads
+    LAZY_LOAD = auto()  # fills the attribute if it is missing, using only the object itself
+    UNCHECKED_LOAD = auto()  # the same without a check, which the method's caller may have made
+    MEMOIZE = auto()  # stores a missing item, which the method also reads
     RESET = auto()  # assigns None or another empty value
-    CHANGE = auto()
+    MUTATE = auto()  # anything else
 
 
-_LOADS = frozenset((_Write.LOAD, _Write.RELOAD))
-_CHANGES = frozenset((_Write.RELOAD, _Write.CHANGE))
+class _Source(Enum):
+    """Where the value of an assignment ``x.name = value`` comes from."""
+
+    EMPTY = auto()  # a dict display, or a falsy constant such as None
+    LOCAL_VARIABLE = auto()
+    OTHER = auto()
+
+
+_LOADS = frozenset((_WriteKind.LAZY_LOAD, _WriteKind.UNCHECKED_LOAD))
+_POSSIBLE_MUTATIONS = frozenset((_WriteKind.UNCHECKED_LOAD, _WriteKind.MUTATE))
 
 
 @lru_cache(MAX_CLASSES)
-def roles(kind: type, names: tuple[str, ...]) -> Mapping[str, Role]:
+def cache_roles(kind: type, names: tuple[str, ...]) -> Mapping[str, Role]:
     """Classify the attributes of an object, and return those that are not ordinary state.
 
     Args:
         kind: The object's class.
         names: The names of the object's attributes.
     """
-    found = {name: _role(kind, name) for name in names if type(name) is str and name}
-    return {name: role for name, role in found.items() if role is not Role.STATE}
+    roles = {name: _guess_role(kind, name) for name in names if type(name) is str and name}
+    return {name: role for name, role in roles.items() if role is not Role.STATE}
 
 
-def _role(kind: type, name: str) -> Role:
-    if _is_cached_property(inspect.getattr_static(kind, name, None)):
-        return Role.STATE if _writes(kind, name) & _CHANGES else Role.PROPERTY
+def _guess_role(kind: type, name: str) -> Role:
+    """Decide from a class's code whether an attribute is ordinary state or a kind of cache."""
+    class_member = inspect.getattr_static(kind, name, None)
+    if _is_cached_property(class_member):
+        is_overwritten = bool(_write_kinds(kind, name) & _POSSIBLE_MUTATIONS)
+        return Role.STATE if is_overwritten else Role.PROPERTY
+
     if _is_scratch(kind, name):
         return Role.SCRATCH
     if _CACHE_NAME.search(name):
         return Role.MEMO
     if is_user_code(kind) and _is_loaded_by_each_reader(kind, name):
         return Role.LAZY
-    if not name.startswith("_"):  # the program may read it without filling it
+
+    # The program may read a public attribute directly, without the method that would fill it.
+    if not name.startswith("_"):
         return Role.STATE
-    writes = _writes(kind, name) - {_Write.RESET}
-    if writes == {_Write.LOAD} or _is_behind_compiled_property(kind, name):
+    return _guess_role_of_private(kind, name)
+
+
+def _guess_role_of_private(kind: type, name: str) -> Role:
+    """Classify a private attribute by the ways in which the methods of its class write to it."""
+    writes = _write_kinds(kind, name) - {_WriteKind.RESET}
+    if writes == {_WriteKind.LAZY_LOAD} or _is_behind_cython_property(kind, name):
         return Role.LAZY
-    if writes and not writes & _CHANGES:
+    if writes and writes.isdisjoint(_POSSIBLE_MUTATIONS):
         return Role.MEMO
-    return Role.NOTE if not is_user_code(kind) and _is_afterthought(kind, name) else Role.STATE
+    if not is_user_code(kind) and _is_added_after_construction(kind, name):
+        return Role.NOTE
+    return Role.STATE
+
+
+def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
+    """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
+
+    ``guess`` is the role that the code of the class ``kind`` suggests for the attribute ``name``.
+    """
+    value_type: type = type(value)
+    match guess:
+        case Role.LAZY:
+            # Unlike a loaded model, plain data in a public attribute is often a result that the
+            # caller goes on to read.
+            if value is not None and not name.startswith("_") and _is_plain_data(value_type):
+                return Role.STATE
+            if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
+                return Role.NOTE
+        case Role.NOTE:
+            if value_type not in (bool, int, float):  # more than a flag, counter or timestamp
+                return Role.STATE
+        case Role.PROPERTY:
+            # An object from the class's own library is a view or an accessor, like ``df.plot``.
+            if not is_user_code(value_type) and _has_base_in(kind, package_of(value_type)):
+                return Role.SCRATCH
+        case Role.MEMO:
+            if "Cache" in value_type.__name__:  # such as an LRUCache, which even reads change
+                return Role.NOTE
+    return guess
+
+
+def _is_plain_data(kind: type) -> bool:
+    """Return whether a class is from the standard library, an array or table, or a dataclass."""
+    is_standard = package_of(kind) in sys.stdlib_module_names
+    return is_standard or bool(library_name(kind)) or is_dataclass(kind)
+
+
+def _has_base_in(kind: type, package: str) -> bool:
+    return package != "builtins" and any(package_of(base) == package for base in kind.__mro__)
 
 
 def is_written(kind: type, name: str) -> bool:
     """Return whether any method other than a constructor writes to this attribute."""
-    return bool(_writes(kind, name))
+    return bool(_write_kinds(kind, name))
 
 
 @lru_cache(MAX_CLASSES)
 def names_in_library(kind: type) -> frozenset[str]:
-    """Return all names that the library's base classes of a class define or mention.
+    """Return all names that are defined or mentioned in a class and its bases, except the user's.
 
-    An attribute with any other name was set by the application.
+    An attribute with any other name must have been set by the application.
     """
-    bases = [base for base in kind.__mro__ if not is_user_code(base)]
-    found = {name for base in bases for name in vars(base)}
-    for base in bases:
-        for code in _methods_of(base):
-            strings = (constant for constant in code.co_consts if type(constant) is str)
-            found.update(code.co_names, strings)
-    return frozenset(found)
+    names: set[str] = set()
+    for base in kind.__mro__:
+        if is_user_code(base):
+            continue
+        names.update(vars(base))
+        for method in _methods_defined_in(base):
+            names.update(method.co_names)
+            # A string may be an attribute's name, as in ``setattr(self, "name", ...)``.
+            names.update(constant for constant in method.co_consts if type(constant) is str)
+    return frozenset(names)
 
 
 def _is_cached_property(member: Any) -> bool:
@@ -115,195 +181,275 @@ def _is_cached_property(member: Any) -> bool:
     kind: type = type(member)
     if kind.__name__ == cached_property.__name__:
         return True
+
+    is_non_data_descriptor = hasattr(kind, "__get__") and not hasattr(kind, "__set__")
     is_method = callable(member) or issubclass(kind, classmethod)
-    return hasattr(kind, "__get__") and not hasattr(kind, "__set__") and not is_method
+    return is_non_data_descriptor and not is_method
 
 
-def _is_behind_compiled_property(kind: type, name: str) -> bool:
+def _is_behind_cython_property(kind: type, name: str) -> bool:
     """Return whether the attribute ``_x`` belongs to a read-only Cython property ``x``.
 
     Compiled code cannot be analyzed, but such an attribute usually caches the property's result.
     """
-    shown = inspect.getattr_static(kind, name[1:], None)
-    if type(shown) is not property or shown.fset is not None:
+    public_member = inspect.getattr_static(kind, name.removeprefix("_"), None)
+    if type(public_member) is not property or public_member.fset is not None:
         return False
-    return type(shown.fget).__name__ == "cython_function_or_method"
+    return type(public_member.fget).__name__ == "cython_function_or_method"
 
 
 def _is_scratch(kind: type, name: str) -> bool:
-    if is_bookkeeping(kind, name):  # but the user's subclass may give it a meaning
-        return not any(name in analyze(code).mentioned for code in _own_methods(kind))
-    if _is_assigned_in(kind, "__hash__", name):  # it differs among processes
-        return True
-    if is_user_code(kind) or not _is_assigned_in(kind, "__enter__", name):
-        return False
-    in_constructor = [code for code in _mentioning(kind, name) if code.co_name == "__init__"]
-    return all(_is_reset(code, name) for code in in_constructor)
+    """Return whether an attribute never affects results, and so need not be hashed at all."""
+    if is_bookkeeping(kind, name):
+        # The library only keeps notes there, but the user's subclass may rely on them.
+        return not any(name in analyze(method).mentioned for method in _user_methods(kind))
+
+    if _is_assigned_in(kind, "__hash__", name):
+        return True  # a cached hash differs among processes
+
+    # A library's context manager saves there what ``__exit__`` will restore, unless the constructor
+    # gives the attribute a real value.
+    if not is_user_code(kind) and _is_assigned_in(kind, "__enter__", name):
+        constructors = [code for code in _methods_using(kind, name) if code.co_name == "__init__"]
+        return all(_assigns_only_empty(constructor, name) for constructor in constructors)
+    return False
 
 
-def _is_assigned_in(kind: type, method: str, name: str) -> bool:
-    members = (vars(base).get(method) for base in kind.__mro__)
-    codes = (member.__code__ for member in members if type(member) is FunctionType)
-    return any(name in analyze(code).assigned for code in codes if name in code.co_names)
+def _is_assigned_in(kind: type, method_name: str, attribute: str) -> bool:
+    """Return whether a method of this name, in the class or any base, assigns an attribute."""
+    for base in kind.__mro__:
+        method = vars(base).get(method_name)
+        if type(method) is FunctionType:
+            code = method.__code__
+            # The first test is much quicker than the analysis.
+            if attribute in code.co_names and attribute in analyze(code).assigned:
+                return True
+    return False
 
 
-def _is_afterthought(kind: type, name: str) -> bool:
+def _is_added_after_construction(kind: type, name: str) -> bool:
     """Return whether an attribute is neither declared, initialized, nor set from a variable."""
-    if any(name in vars(base) for base in kind.__mro__):
+    is_declared = any(name in vars(base) for base in kind.__mro__)
+    if is_declared:
         return False
-    return not any(
-        code.co_name == "__init__" or any("FAST" in source for source in _sources(code, name))
-        for code in _mentioning(kind, name)
-    )
+
+    for method in _methods_using(kind, name):
+        if method.co_name == "__init__":
+            return False
+        if _Source.LOCAL_VARIABLE in _assignment_sources(method, name):
+            return False
+    return True
 
 
 def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
-    """Return whether each public method that needs an attribute loads it if it is missing.
+    """Return whether each public method that needs an attribute first loads it if it is missing.
 
-    Only then can a hit skip the load: ``predict`` must find the model that ``fit`` has assigned.
+    Only then is it harmless that a cache hit skips the load. A counterexample is a model that
+    ``fit`` assigns, and that ``predict`` expects to find.
     """
-    methods = [code for code in _own_methods(kind) if code.co_name not in _CONSTRUCTORS]
-    users = [code for code in methods if name in code.co_names and code.co_argcount]
-    writes = {code: set(_writes_in(code, name, is_own=True)) for code in users}
-    loaders = [code for code in users if writes[code] & _LOADS]
-    if not loaders or _writes(kind, name) - _LOADS - {_Write.RESET}:
+    methods = [code for code in _user_methods(kind) if code.co_name not in _CONSTRUCTORS]
+    loaders = []
+    readers = []
+    for method in methods:
+        if name in method.co_names and method.co_argcount:
+            writes = set(_classify_writes(method, name, is_user_class=True))
+            if writes & _LOADS:
+                loaders.append(method)
+            elif not writes:
+                readers.append(method)
+
+    if not loaders:
         return False
+    other_writes = _write_kinds(kind, name) - _LOADS - {_WriteKind.RESET}
+    if other_writes:
+        return False
+
+    # These methods test whether the attribute is missing, and load it if so.
     checkers = [
-        code for code in methods for loader in loaders if checks_before_writing(code, loader)
+        method
+        for method in methods
+        if any(checks_before_writing(method, loader) for loader in loaders)
     ]
-    readers = _with_callers([code for code in users if not writes[code]], methods)
-    unprepared = readers - _with_callers(checkers, methods)
-    return bool(checkers) and all(re.match("_[^_]", code.co_name) for code in unprepared)
+    unchecked_readers = _with_callers(readers, methods) - _with_callers(checkers, methods)
+    return bool(checkers) and all(_PRIVATE_NAME.match(code.co_name) for code in unchecked_readers)
 
 
-def _with_callers(codes: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
-    """Return some methods of a class, and all ``methods`` that call them, also indirectly."""
-    found = list(codes)
-    for called in found:  # the loop appends to the list
-        for code in set(methods).difference(found):
-            if any(use.path[:1] == (called.co_name,) for use in analyze(code).uses):
-                found.append(code)
-    return set(found)
+def _with_callers(callees: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
+    """Return the ``callees``, and all of the ``methods`` that call them, directly or indirectly."""
+    result = set(callees)
+    pending = list(callees)
+    while pending:
+        callee = pending.pop()
+        for method in methods:
+            if method not in result and _uses_attribute(method, callee.co_name):
+                result.add(method)
+                pending.append(method)
+    return result
 
 
-# --- the code of a class --------------------------------------------------------------------------
+def _uses_attribute(code: CodeType, name: str) -> bool:
+    """Return whether code contains ``variable.name``, for any variable."""
+    return any(use.path and use.path[0] == name for use in analyze(code).uses)
+
+
+# --- the methods of a class -----------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
-def _methods_of(kind: type) -> Sequence[CodeType]:
+def _methods_defined_in(kind: type) -> Sequence[CodeType]:
     """Return the code of the methods that a class defines itself, without inherited ones."""
-    return [code for member in list(vars(kind).values()) for code in _codes(member, MAX_WRAPPERS)]
+    members = list(vars(kind).values())
+    return [code for member in members for code in _code_objects_in(member, MAX_WRAPPERS)]
 
 
-def _own_methods(kind: type) -> list[CodeType]:
-    return [code for base in filter(is_user_code, kind.__mro__) for code in _methods_of(base)]
+def _user_methods(kind: type) -> list[CodeType]:
+    """Return the code of the methods that the user has written, in a class and its bases."""
+    user_classes = [base for base in kind.__mro__ if is_user_code(base)]
+    return [code for base in user_classes for code in _methods_defined_in(base)]
 
 
-def _codes(member: Any, levels: int) -> Iterator[CodeType]:
+def _methods_using(kind: type, attribute: str) -> list[CodeType]:
+    """Return the code of the methods, including inherited ones, that mention an attribute."""
+    methods = [code for base in kind.__mro__ for code in _methods_defined_in(base)]
+    return [code for code in methods if attribute in code.co_names and code.co_argcount]
+
+
+def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
+    """Yield the code of a class member, looking through properties and decorators."""
     kind: type = type(member)
     if kind is FunctionType:
         yield member.__code__
+    if max_depth == 0:
+        return
+
     if issubclass(kind, property):
-        inner = [member.fget, member.fset]
+        yield from _code_objects_in(member.fget, max_depth - 1)
+        yield from _code_objects_in(member.fset, max_depth - 1)
     elif hasattr(kind, "__get__") and kind.__dictoffset__:
-        held = object.__getattribute__(member, "__dict__")
-        inner = [held.get("__wrapped__"), held.get("func")]
-    else:
-        inner = []
-    if levels:
-        for wrapped in inner:
-            yield from _codes(wrapped, levels - 1)
+        # `functools.wraps` sets ``__wrapped__``, and `functools.cached_property` sets ``func``.
+        attrs = object.__getattribute__(member, "__dict__")
+        yield from _code_objects_in(attrs.get("__wrapped__"), max_depth - 1)
+        yield from _code_objects_in(attrs.get("func"), max_depth - 1)
 
 
-def _mentioning(kind: type, name: str) -> list[CodeType]:
-    codes = (code for base in kind.__mro__ for code in _methods_of(base))
-    return [code for code in codes if name in code.co_names and code.co_argcount]
+# --- how a method writes to an attribute ----------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
-def _writes(kind: type, name: str) -> frozenset[_Write]:
-    """Return the kinds of writes that a class makes to an attribute outside its constructors.
-
-    The search stops at the first real change, since each method takes a millisecond to analyze.
-    """
-    found = set[_Write]()
-    for code in _mentioning(kind, name):
-        if code.co_name not in _CONSTRUCTORS and _Write.CHANGE not in found:
-            found.update(_writes_in(code, name, is_user_code(kind)))
-    return frozenset(found)
-
-
-def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
-    course = [
-        (step._replace(path=(*step.path, step.target)) if step.target else step, is_certain)
-        for step, is_certain in analyze(code).events
-        if isinstance(step, Use)
-    ]
-    uses = [use for use, _ in course]
-    for at, (use, is_certain) in enumerate(course):
-        if use.name != code.co_varnames[0] or use.path[:1] != (name,):
+def _write_kinds(kind: type, name: str) -> frozenset[_WriteKind]:
+    """Return the kinds of writes that a class makes to an attribute outside its constructors."""
+    write_kinds: set[_WriteKind] = set()
+    for method in _methods_using(kind, name):
+        if method.co_name in _CONSTRUCTORS:
             continue
-        if use.access is Access.WRITE and use.path[1:2] in ((), (ITEM,)):
-            is_guarded = not is_certain and checks_before_writing(code, code)
-            yield _write_at(code, uses, at, is_guarded, is_own)
-        elif use.access is Access.WRITE:  # such as ``self._model.limit = limit``
-            if is_own and _is_fed(code, use.path[-1] if use.path[-1] != ITEM else name):
-                yield _Write.CHANGE
-        elif len(use.path) > 1 and _MUTATOR.fullmatch(use.path[-1]):
-            yield _Write.CHANGE
+        write_kinds.update(_classify_writes(method, name, is_user_class=is_user_code(kind)))
+        if _WriteKind.MUTATE in write_kinds:
+            break  # that settles the matter, and each method takes a millisecond to analyze
+    return frozenset(write_kinds)
 
 
-def _write_at(
-    code: CodeType, uses: Sequence[Use], at: int, is_guarded: bool, is_own: bool
-) -> _Write:
-    """Classify one write to an attribute.
+def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterator[_WriteKind]:
+    """Yield the kind of each write that a method makes to ``self.<name>`` or to its contents."""
+    events = [event for event in analyze(method).events if isinstance(event.action, Use)]
+    uses = [event.action for event in events if isinstance(event.action, Use)]
+    self_name = method.co_varnames[0]
+
+    for index, use in enumerate(uses):
+        path = use.full_path
+        if use.name != self_name or not path or path[0] != name:
+            continue
+
+        if use.access is not Access.WRITE:
+            if len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1]):  # ``self._model.fit(x)``
+                yield _WriteKind.MUTATE
+            continue
+
+        is_conditional = not events[index].always_runs
+        if len(path) == 1:  # ``self._model = ...``
+            is_guarded = is_conditional and checks_before_writing(method, method)
+            yield _classify_assignment(method, name, is_guarded, is_user_class)
+        elif path[1] == ITEM:  # ``self._squares[key] = ...``
+            is_guarded = is_conditional and checks_before_writing(method, method)
+            is_memo = is_guarded and _stores_memo_item(uses, index)
+            yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
+        elif is_user_class:  # ``self._model.limit = limit``
+            target = name if path[-1] == ITEM else path[-1]
+            if _assigns_from_arguments(method, target):
+                yield _WriteKind.MUTATE
+
+
+def _classify_assignment(
+    method: CodeType, name: str, is_guarded: bool, is_user_class: bool
+) -> _WriteKind:
+    """Classify an assignment ``self.<name> = value`` as a reset, a load or a mutation.
 
     Args:
-        code: The method.
+        method: The method that contains the assignment.
+        name: The name of the attribute.
+        is_guarded: The method checks the attribute first, and assigns it only in some cases.
+        is_user_class: The user has written the class.
+    """
+    if not is_guarded and _assigns_only_empty(method, name):
+        return _WriteKind.RESET
+
+    # A value that depends on the method's arguments does not follow from the object's state.
+    if _assigns_from_arguments(method, name):
+        return _WriteKind.MUTATE
+    if is_guarded:
+        return _WriteKind.LAZY_LOAD
+
+    # The caller may have made the check. Callers are only searched for in the user's classes.
+    return _WriteKind.UNCHECKED_LOAD if is_user_class else _WriteKind.MUTATE
+
+
+def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
+    """Return whether a write ``self.table[key] = value`` fills a table that the method also reads.
+
+    Args:
         uses: The method's uses of variables, in order.
-        at: The index of the write.
-        is_guarded: The method looks first, and does not always write.
-        is_own: The class is the user's. A doubtful write then counts as a change, since the user
-            can act on the warning.
+        write_index: The position of the write among them.
     """
-    name, *rest = uses[at].path
-    if not is_guarded:
-        if not rest and _is_reset(code, name):
-            return _Write.RESET
-        may_load = is_own and not rest and not _is_fed(code, name)
-        return _Write.RELOAD if may_load else _Write.CHANGE
-    if not rest:
-        return _Write.CHANGE if _is_fed(code, name) else _Write.LOAD
-    reads = (use.path for use in uses if use.access is not Access.WRITE)
-    is_read = any(path in ((name, ITEM), (name, "get")) for path in reads)
-    # ``self._ids[word] = len(self._ids)`` depends on what came before.
-    is_counted = any(use.name == "len" and use.is_global for use in uses[at - 2 : at - 1])
-    return _Write.REMEMBER if rest == [ITEM] and is_read and not is_counted else _Write.CHANGE
+    name, *subscripts = uses[write_index].full_path
+    if subscripts != [ITEM]:
+        return False
+
+    lookups = [(name, ITEM), (name, "get")]
+    is_also_read = any(use.access is not Access.WRITE and use.path in lookups for use in uses)
+
+    # In ``self._ids[word] = len(self._ids)``, the value depends on what was stored before.
+    called_for_value = uses[write_index - 2 : write_index - 1]
+    stores_length = any(use.name == "len" and use.is_global for use in called_for_value)
+    return is_also_read and not stores_length
 
 
 @lru_cache(MAX_CLASSES)
-def _is_fed(code: CodeType, name: str) -> bool:
+def _assigns_from_arguments(method: CodeType, name: str) -> bool:
     """Return whether a method writes a value to an attribute that is made from its arguments."""
-    return Write(name, is_from_arguments=True) in writes_in(code)
+    return Write(name, is_from_arguments=True) in writes_in(method)
 
 
-def _is_reset(code: CodeType, name: str) -> bool:
-    return all(source in _EMPTY_SOURCES for source in _sources(code, name))
+def _assigns_only_empty(method: CodeType, name: str) -> bool:
+    return all(source is _Source.EMPTY for source in _assignment_sources(method, name))
 
 
 @lru_cache(MAX_CLASSES)
-def _sources(code: CodeType, name: str) -> list[str]:
-    """Return the name of the instruction that produces the value of each ``x.name = value``.
+def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
+    """Return where the value comes from, for each statement ``x.<name> = value`` in the code."""
+    instructions = list(instructions_of(code))
+    sources = []
+    for index, instruction in enumerate(instructions):
+        if not instruction.matches("STORE_ATTR", name):
+            continue
 
-    A name is empty if the instruction is unknown, or loads a truthy constant.
-    """
-    steps = list(instructions_of(code))
-    stores = (
-        steps[at - 2 : at] for at, step in enumerate(steps) if step[:2] == ("STORE_ATTR", name)
-    )
-    return [
-        ""
-        if owner.name == "LOAD_ATTR" or (value.name == "LOAD_CONST" and value.argument)
-        else value.name
-        for value, owner in stores
-    ]
+        # Python pushes the value, then ``x``, and then stores the attribute.
+        value, owner = instructions[index - 2 : index]
+        is_falsy_constant = value.name == "LOAD_CONST" and not value.argument
+        if owner.name == "LOAD_ATTR":  # in ``x.y.name = value``, the value lies further back
+            sources.append(_Source.OTHER)
+        elif is_falsy_constant or value.name == "BUILD_MAP":
+            sources.append(_Source.EMPTY)
+        elif "FAST" in value.name:
+            sources.append(_Source.LOCAL_VARIABLE)
+        else:
+            sources.append(_Source.OTHER)
+    return sources

@@ -1,8 +1,8 @@
-"""Whether a function has changed a value, or has only filled its caches.
+"""Tells whether a cached function has mutated a value, or has only filled its internal caches.
 
-A cache counts in a key like any other attribute, as the program may have assigned it. But what a
-cached function was seen to fill in is left out from then on: the object keeps its key, and a
-process whose hits leave the cache empty finds the same results.
+An object's internal cache is part of its key like any other attribute, since the program may have
+assigned it. But once a cached function was seen to add an entry (a *fill*), that entry is left out.
+So the object keeps its key, and a process whose hits leave the cache empty finds the same results.
 """
 
 from __future__ import annotations
@@ -18,163 +18,205 @@ from tiercluster.memoize.code.bytecode import digest_of
 from .bookkeeping import class_and_base_names
 from .cache_attributes import Role
 
-MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in keys again
-MAX_COUNTERS: Final = 3  # that a warning names
+MAX_FILLS: Final = 100_000  # the most that a process remembers; older ones are part of keys again
+MAX_COUNTERS: Final = 3  # the most attributes that a warning names
 USE_CONSTANT: Final = (
     "If nothing depends on that change, and nothing else ever changes the object, wrap it in "
     "tiercluster.constant()"
 )
 
 _PASS_SEED = "If it draws random numbers, pass it a seed, and make the generator from that"
-_GENERATORS = {"random.Random", "numpy.Generator", "numpy.RandomState", "torch.Generator"}
+_RANDOM_GENERATORS = {"random.Random", "numpy.Generator", "numpy.RandomState", "torch.Generator"}
 
 
-@dataclass(frozen=True, eq=False)
-class Fill:
-    """A cache entry that a cached function was seen to make.
+class CacheEntry(NamedTuple):
+    """An entry of an object's internal cache: a cached attribute, or one item of a memo dict.
 
     Attributes:
-        placeholder: The hash of the value that it has replaced, like the False of ``_is_loaded``.
-            Keys have that in its place. Empty if there was no entry.
+        name: The name of the attribute.
+        digest: The hash of the cached value; empty if the value cannot be hashed.
     """
-
-    name: str
-    digest: bytes
-    placeholder: bytes
-
-
-_fills: Recent[bytes, Fill] = Recent(MAX_FILLS)  # by their places
-
-
-class Entry(NamedTuple):
-    """A cached attribute or a memo's item. The digest is empty if the value cannot be hashed."""
 
     name: str
     role: Role
     digest: bytes
 
 
-class Position(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Fill:
+    """A `CacheEntry` that a cached function was seen to add.
+
+    Attributes:
+        replaced_digest: The hash of the value that the entry has replaced, if any, such as the
+            False of ``_is_loaded``. Keys contain this hash in place of the entry's.
+    """
+
+    name: str
+    digest: bytes
+    replaced_digest: bytes | None
+
+
+_fills: Recent[bytes, Fill] = Recent(MAX_FILLS)  # by the id of the entry
+
+
+class StreamPosition(NamedTuple):
     """The position of an in-memory stream, such as a `BytesIO`."""
 
     offset: int
     is_at_end: bool
 
 
+class ObjectSnapshot(NamedTuple):
+    """The attributes of an instance of one of the user's classes, as they were hashed."""
+
+    class_name: str
+    names: list[Any]
+    descriptions: list[Any]
+
+
 class Fingerprint(NamedTuple):
-    """The hashes of one value, and the details that tell whether a run has changed the value.
+    """The hashes of one value, and the details that tell whether a function has mutated the value.
 
     Attributes:
         digest: The hash that goes into a key.
-        settled: The hash without caches, shared parts, positions of streams, the order within
-            sparse matrices, and the environment.
-        entries: The entries of its caches, by a hash of ``settled`` and of the entry's place.
+        core_digest: The hash without internal caches, shared parts, positions of streams, the order
+            within sparse matrices, and the environment. It changes only if the value is mutated.
+        entries: The entries of its internal caches. Each is identified by a hash of
+            ``core_digest`` and of where the entry is.
         positions: The positions of its in-memory streams.
-        refusal: Why ``digest`` must not be used; empty if it may.
+        refusal: The reason why ``digest`` must not be used, if there is one.
         secrets: The credentials that ``digest`` leaves out, by name.
-        objects: The class name, attribute names and attribute descriptions of each object of the
-            user's classes. They only serve to name a changed attribute in a warning.
+        objects: Its instances of the user's classes, to name a changed attribute in a warning.
         kinds: The classes of its parts that are compared by identity, also only for warnings.
     """
 
     digest: bytes
     core_digest: bytes
-    entries: Mapping[bytes, Entry] = MappingProxyType({})
-    positions: Sequence[Position] = ()
-    refusal: str = ""
+    entries: Mapping[bytes, CacheEntry] = MappingProxyType({})
+    positions: Sequence[StreamPosition] = ()
+    refusal: str | None = None
     secrets: Mapping[str, str] = MappingProxyType({})
-    objects: Sequence[tuple[str, list[Any], list[Any]]] = ()
+    objects: Sequence[ObjectSnapshot] = ()
     kinds: Collection[type] = ()
 
 
-def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
-    """Return what to do about an object that changes with use, and must stay part of the key."""
-    classes = {name for kind in before.kinds for name in class_and_base_names(kind)}
-    if classes & _GENERATORS:  # as a constant, it would repeat its draws
-        return _PASS_SEED
-    if 0 < len(counters := _changed_counters(before, after)) <= MAX_COUNTERS:
-        return f"If it only counts or times calls, pass untracked={counters}"
-    if "torch.Module" in classes:
-        return f"Call a model's eval() and to() beforehand. {USE_CONSTANT}"
-    return USE_CONSTANT
-
-
-def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
-    """Return the attributes that differ in the first changed object, as ``Class.attribute``.
-
-    The list is empty unless all are numbers: any other attribute may hold a model or its data.
-    Later objects may differ only because they contain the first, so they are not reported.
-    """
-    for (kind, names, old), (*layout, new) in zip(before.objects, after.objects, strict=False):
-        if layout != [kind, names]:
-            break
-        changed = {
-            f"{kind}.{name}": {type(old_value), type(new_value)}
-            for name, old_value, new_value in zip(names, old, new, strict=True)
-            if type(name) is str and digest_of(old_value) != digest_of(new_value)
-        }
-        if changed:
-            return list(changed) if all(types <= {int, float} for types in changed.values()) else []
-    return []
-
-
-def fill_of(place: bytes, entry: Entry) -> Fill | None:
-    """Return the record that a cached function has put this entry into a cache, if it has."""
-    fill = _fills.get(place)
-    return fill if fill and fill.digest == entry.digest else None
-
-
-def lazy_loads_in(found: Fingerprint) -> list[Fill]:
-    """Return the attributes in a value that cached functions have loaded on first use."""
-    return [
-        fill
-        for place, entry in found.entries.items()
-        if entry.role in (Role.LAZY, Role.PROPERTY) and (fill := fill_of(place, entry))
-    ]
-
-
 def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
-    """Return whether a run has changed a value, apart from filling the value's caches.
-
-    Reading a stream to its end is no change, since nothing is left for the program to read.
+    """Return whether a function has changed a value, apart from filling the value's caches.
 
     Args:
-        before: The value's fingerprint before the run.
-        after: Its fingerprint after the run.
+        before: The value's fingerprint before the function ran.
+        after: Its fingerprint afterwards.
         assigned: The names of the attributes that the function's own code assigns.
     """
     if before.core_digest != after.core_digest:
         return True
-    moves = zip(before.positions, after.positions, strict=False)
-    if any(old != new and not new.is_at_end for old, new in moves):
-        return True
-    for place, entry in _differing(before, after).items():
-        if place in before.entries and before.entries[place].role is not Role.NOTE:
+
+    # Reading a stream to its end is not a change, since nothing is left for the caller to read.
+    for old_position, new_position in zip(before.positions, after.positions, strict=False):
+        if new_position != old_position and not new_position.is_at_end:
             return True
+
+    for entry_id, entry in _new_or_changed_entries(before, after).items():
+        # A cache only adds entries. Only a library's notes, such as timestamps, get overwritten.
+        old_entry = before.entries.get(entry_id)
+        if old_entry is not None and old_entry.role is not Role.NOTE:
+            return True
+        # The function has assigned to a cached property instead of reading it.
         if entry.role is Role.PROPERTY and entry.name in assigned:
             return True
     return False
 
 
 def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
-    """Remember the cache entries that a run has added to a value, so that keys leave them out.
+    """Remember the cache entries that a function has added to a value, so that keys omit them.
 
-    Call this only for a value that is otherwise unchanged. If an equal object was filled with a
-    different entry, the entry does not follow from the object's state, and stays in keys.
+    Call this only for a value that is otherwise unchanged.
     """
-    for place, entry in _differing(before, after).items():
-        if entry.role is Role.NOTE or _fills.get(place) is None or fill_of(place, entry):
-            replaced = before.entries.get(place) if entry.role is Role.LAZY else None
-            _fills.put(place, Fill(entry.name, entry.digest, replaced.digest if replaced else b""))
+    for entry_id, entry in _new_or_changed_entries(before, after).items():
+        # If an equal object was filled with a different value, then the entry does not follow from
+        # the object's state, and must stay in keys. That does not apply to a library's notes.
+        earlier_fill = _fills.get(entry_id)
+        is_inconsistent = earlier_fill is not None and earlier_fill.digest != entry.digest
+        if is_inconsistent and entry.role is not Role.NOTE:
+            continue
+
+        replaced_digest = None
+        if entry.role is Role.LAZY and entry_id in before.entries:
+            replaced_digest = before.entries[entry_id].digest
+        _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest))
 
 
 def accept_if_only_fills(before: Fingerprint, after: Fingerprint) -> bool:
-    """Remember new cache entries, and return whether they are the value's only difference."""
-    if is_mutated(before, after, ()) or not (filled := _differing(before, after)):
+    """Return whether a value differs only by new cache entries, which keys will now leave out."""
+    new_entries = _new_or_changed_entries(before, after)
+    if not new_entries or is_mutated(before, after, assigned=()):
         return False
+
     remember_fills(before, after)
-    return all(fill_of(place, entry) for place, entry in filled.items())
+    return all(find_fill(entry_id, entry) for entry_id, entry in new_entries.items())
 
 
-def _differing(before: Fingerprint, after: Fingerprint) -> dict[bytes, Entry]:
-    return {at: entry for at, entry in after.entries.items() if before.entries.get(at) != entry}
+def find_fill(entry_id: bytes, entry: CacheEntry) -> Fill | None:
+    """Return the record that a cached function has put this entry into a cache, if it has."""
+    fill = _fills.get(entry_id)
+    if fill is not None and fill.digest == entry.digest:
+        return fill
+    return None
+
+
+def lazy_loads_in(fingerprint: Fingerprint) -> list[Fill]:
+    """Return the attributes in a value that cached functions have loaded on first use."""
+    loads = []
+    for entry_id, entry in fingerprint.entries.items():
+        if entry.role in (Role.LAZY, Role.PROPERTY):
+            fill = find_fill(entry_id, entry)
+            if fill is not None:
+                loads.append(fill)
+    return loads
+
+
+def _new_or_changed_entries(before: Fingerprint, after: Fingerprint) -> dict[bytes, CacheEntry]:
+    return {
+        entry_id: entry
+        for entry_id, entry in after.entries.items()
+        if before.entries.get(entry_id) != entry
+    }
+
+
+def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
+    """Return advice for the warning about an object that changes whenever it is used."""
+    class_names = {name for kind in before.kinds for name in class_and_base_names(kind)}
+    if class_names & _RANDOM_GENERATORS:
+        return _PASS_SEED  # as a constant, a generator would seem to repeat its numbers
+
+    counters = _changed_counters(before, after)
+    if 0 < len(counters) <= MAX_COUNTERS:
+        return f"If it only counts or times calls, pass untracked={counters}"
+
+    if "torch.Module" in class_names:
+        return f"Call a model's eval() and to() beforehand. {USE_CONSTANT}"
+    return USE_CONSTANT
+
+
+def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
+    """Return the changed attributes of the first changed object, such as ``["Client.calls"]``.
+
+    The list is empty unless all of them are numbers, since anything else may be real data. Later
+    objects are not examined, because they may differ only by containing the first.
+    """
+    for old, new in zip(before.objects, after.objects, strict=False):
+        if old.class_name != new.class_name or old.names != new.names:
+            return []  # the structure has changed, so the objects cannot be compared
+
+        changed_names = []
+        value_types = set()
+        for name, old_value, new_value in zip(
+            old.names, old.descriptions, new.descriptions, strict=True
+        ):
+            if type(name) is str and digest_of(old_value) != digest_of(new_value):
+                changed_names.append(f"{old.class_name}.{name}")
+                value_types |= {type(old_value), type(new_value)}
+
+        if changed_names:
+            return changed_names if value_types <= {int, float} else []
+    return []

@@ -1,13 +1,13 @@
-"""The rule for API clients: their settings count in a key, and their machinery does not.
+"""Hashes HTTP API clients by their settings, leaving out connections, caches and credentials.
 
 A *client* is an object of a library's class ``...Client`` or ``...Session`` that holds HTTP
-headers, and has none of the methods of a database. Its *parts* are the objects in it that come from
-the same library or from an HTTP library.
+headers, and has none of the methods of a database. Its *components* are the objects in it that come
+from the same library or from an HTTP library.
 
-    text, numbers and containers in it and in its parts     count
-    pools, locks, caches, timeouts, proxies, versions       do not count
+    text, numbers and containers in it and its components   are hashed
+    pools, locks, caches, timeouts, proxies, versions       are left out
     credentials                                             see `secrets`
-    any other object, such as a hook or a tokenizer         is left to the general rule
+    any other object, such as a hook or a tokenizer         is hashed like an object outside clients
 
 See docs/design/keys.md#api-clients.
 """
@@ -40,108 +40,106 @@ from tiercluster.values.classes import (
 )
 
 from . import secrets
-from .cache_attributes import Role, names_in_library, roles
+from .cache_attributes import Role, cache_roles, names_in_library
 from .columns import PRIMITIVES
 from .states import has_base, is_compared_by_identity, is_standard
 
-MAX_DEPTH: Final = 4  # of the searches for headers and for native objects
-MAX_OPTIONS: Final = 16  # in a private dict of a part; a larger dict is a table of the library
+MAX_DEPTH: Final = 4  # limits the searches for headers and for foreign objects
+MAX_OPTIONS: Final = 16  # a larger private dict in a component is a lookup table, not settings
 
+_CLIENT_SUFFIXES = ("Client", "Session", "PoolManager")
 _DATABASE_METHODS = ("cursor", "commit", "rollback", "query", "upsert", "scroll", "sql")
-_PLAIN_MODULES = ("builtins", "collections", "functools")
+_CONTAINER_MODULES = ("builtins", "collections", "functools")
 _HTTP_PACKAGE = lazy_pattern(r"\w*(http|urllib|requests)\w*")
-_MACHINERY = (
+_MACHINERY_CLASSES = (
     r"_thread\.(lock|RLock)|asyncio\.(locks\.\w+|events\.AbstractEventLoop)|ssl\.SSLContext"
     r"|contextlib\._BaseExitStack|weakref\.ProxyType|logging\.Logger"
     r"|concurrent\.futures\._base\.Executor|\w*http[\w.]*Connector"
 )
 # The names of attributes that say how a request travels, and not what it asks for.
-_DELIVERY = lazy_pattern(
+_TRANSPORT_OPTION = lazy_pattern(
     r"(^|_)(timeout|retry|retries|proxy|proxies|verify|ssl|locks?|loop|user_agent|otel|telemetry"
     r"|tracer|keepalive)(_|$)"
 )
-_POOL = lazy_pattern(r"(^|_)(pools?|poolmanager|connections)($|_(?!id|name))")
+_POOL_NAME = lazy_pattern(r"(^|_)(pools?|poolmanager|connections)($|_(?!id|name))")
 _SOFTWARE_HEADER = lazy_pattern(r"(user-agent|x-[\w-]*client): .*python|accept-encoding:", re.I)
 # The methods of a client whose answers change with the data in a store.
-_READS_STORE = lazy_pattern(
+_STORE_READING_METHOD = lazy_pattern(
     r"(get|list|download)_(object|item|blob|record|table|parameter|secret|log|metric|query)s?(_\w+)?"
     r"|execute_\w+|search|retrieve"
 )
-# The large hosts of APIs set these on any response, and they never identify a user.
+# Load balancers and CDNs set these cookies on any response, and they never identify a user.
 _ROUTING_COOKIE = lazy_pattern(r"__cf\w+|_cfuvid|AWS[AE]LB\w*|GCLB|ARRAffinity\w*")
 
-# For each cookie, and each cached function that has received it, the value that counts instead.
-_received: WeakKeyDictionary[Any, dict[str, str | None]] = WeakKeyDictionary()
+_CookieId = tuple[str, str, str]  # the domain, the path and the name
+
+# For each cookie, and each cached function that has received it, the value to hash instead. None
+# means that the cookie was new, and is left out.
+_values_before_receipt: WeakKeyDictionary[Any, dict[str, str | None]] = WeakKeyDictionary()
 _jars_in_use: list[_JarInUse] = []  # the oldest first
+
+
+# --- recognizing clients --------------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
 def may_be_client(kind: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    names = [base.__name__ for base in kind.__mro__ if not is_user_code(base)]
-    if not any(name.endswith(("Client", "Session", "PoolManager")) for name in names):
+    library_bases = [base for base in kind.__mro__ if not is_user_code(base)]
+    if not any(base.__name__.endswith(_CLIENT_SUFFIXES) for base in library_bases):
         return False
-    bases = [base for base in kind.__mro__ if not (_is_of_http(base) or is_user_code(base))]
-    is_database = any(name in vars(base) for base in bases for name in _DATABASE_METHODS)
-    return native_base(kind) is object and not is_database
+
+    # An HTTP library may have a method ``query`` without being a database driver.
+    non_http_bases = [base for base in library_bases if not _is_from_http_library(base)]
+    is_database = any(name in vars(base) for base in non_http_bases for name in _DATABASE_METHODS)
+    is_pure_python = native_base(kind) is object
+    return is_pure_python and not is_database
 
 
 @lru_cache(MAX_CLASSES)
 def reads_store(kind: type) -> bool:
     """Return whether a client class has methods that fetch stored data, as that of S3 does."""
     names = (name for base in kind.__mro__ if not is_user_code(base) for name in vars(base))
-    return any(map(_READS_STORE().fullmatch, names))
+    return any(_STORE_READING_METHOD().fullmatch(name) for name in names)
 
 
 def holds_headers(client: Any) -> bool:
-    """Return whether an object or one of its parts has an attribute for HTTP headers."""
-    kind: type = type(client)
+    """Return whether an object, or a component nested in it, has an attribute for HTTP headers."""
+    client_class: type = type(client)
     level = [client]
     for _ in range(MAX_DEPTH):
-        states = list(map(attributes, level))
-        if any(name.endswith("headers") for state in states for name in state):
-            return True
-        level = [part for state in states for part in state.values() if _is_part(part, kind)]
+        next_level = []
+        for component in level:
+            for name, value in attributes(component).items():
+                if name.endswith("headers"):
+                    return True
+                if _is_component(value, client_class):
+                    next_level.append(value)
+        level = next_level
     return False
 
 
-@contextmanager
-def receiving_cookies(function: str) -> Iterator[None]:
-    """Keep the cookies that a call's clients receive in this block out of its function's keys.
-
-    A renewed cookie counts by its earlier value. A new login counts like any other change.
-
-    Args:
-        function: The name of the running cached function. For all others, the cookies count.
-    """
-    scope = current_scope.get()
-    uses = [_JarInUse(jar, function) for jar in list(scope.jars.values())] if scope else []
-    _jars_in_use.extend(uses)
-    try:
-        yield
-    finally:
-        for use in uses:
-            use.note_received()
-            _jars_in_use.remove(use)
+def _is_component(value: Any, client_class: type) -> bool:
+    """Return whether an object comes from the client's own library or from an HTTP library."""
+    kind: type = type(value)
+    return _is_component_class(kind, client_class)
 
 
-class _JarInUse:
-    """An `http.cookiejar.CookieJar`, and what it held when a cached function began to run."""
+@lru_cache(MAX_CLASSES)
+def _is_component_class(kind: type, client_class: type) -> bool:
+    if native_base(kind) is not object or is_user_code(kind) or issubclass(kind, Enum):
+        return False
 
-    def __init__(self, jar: Any, function: str) -> None:
-        self.jar = jar
-        self.function = function
-        with jar._cookies_lock:
-            self._cookies = set(jar)
-            self._values = _cookies_in(jar, function)
+    client_packages = {package_of(base) for base in client_class.__mro__ if not is_standard(base)}
+    return _is_from_http_library(kind) or package_of(kind) in client_packages
 
-    def note_received(self) -> None:
-        with self.jar._cookies_lock:
-            for cookie in set(self.jar) - self._cookies:
-                is_login = re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I)
-                if cookie.domain and not is_login:  # without a domain, the program has set it
-                    earlier = self._values.get((cookie.domain, cookie.path, cookie.name))
-                    _received.setdefault(cookie, {}).setdefault(self.function, earlier)
+
+@lru_cache(MAX_CLASSES)
+def _is_from_http_library(kind: type) -> bool:
+    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_user_code(kind)
+
+
+# --- settings -------------------------------------------------------------------------------------
 
 
 class Settings:
@@ -152,186 +150,298 @@ class Settings:
         function: The name of the cached function whose key is being derived.
 
     Attributes:
-        digest: The hash of the plain settings.
-        others: The objects in the client that this rule cannot judge.
+        digest: The hash of the settings.
+        foreign_objects: The objects in the client that are not its components, such as hooks. They
+            are not part of ``digest``, so the caller must hash them.
         secrets: The credentials that ``digest`` leaves out, by name.
-        has_provider: An object in the client renews its credentials, so the account is unknown.
+        has_credentials_provider: An object in the client renews its credentials, so the account is
+            unknown.
     """
 
     def __init__(self, client: Any, function: str = "") -> None:
         self._client = client
-        self._kind: type = type(client)
-        self._release = globals_in(sys.modules.get(package_of(self._kind))).get("__version__")
+        self._client_class: type = type(client)
         self._function = function
-        self._variables = secrets.of_environment()
-        self._numbers: dict[int, int] = {}  # of the parts so far, by id
-        self.others: list[Any] = []
+        library = sys.modules.get(package_of(self._client_class))
+        self._library_version = globals_in(library).get("__version__")
+        self._credential_variables = secrets.of_environment()
+        self._component_numbers: dict[int, int] = {}  # of the components so far, by id
+
+        self.foreign_objects: list[Any] = []
         self.secrets: dict[str, str] = {}
-        self.has_provider = False
-        self.digest = digest_of([self._part(client), len(self.others)])
+        self.has_credentials_provider = False
+        description = self._describe_component(client)  # this fills in the attributes above
+        self.digest = digest_of([description, len(self.foreign_objects)])
 
     def is_current(self) -> bool:
         """Return whether the client still has these settings."""
-        now = Settings(self._client, self._function)
-        return now.digest == self.digest and all(map(is_, now.others, self.others))
+        current = Settings(self._client, self._function)
+        if current.digest != self.digest:
+            return False
+        return all(map(is_, current.foreign_objects, self.foreign_objects))
 
-    def _part(self, part: Any) -> Any:
-        if id(part) in self._numbers:
-            return ["again", self._numbers[id(part)]]
-        self._numbers[id(part)] = len(self._numbers)
-        kind: type = type(part)
-        held = attributes(part)
-        described: list[Any] = [kind.__name__]
-        for name, role in _roles_of_settings(kind, tuple(held)):
-            value = held[name]
-            if value is None or value is self._release:
+    def _describe_component(self, component: Any) -> list[Any]:
+        """Convert the settings of the client, or of an object in it, to nested lists to hash."""
+        # Components often refer back to each other.
+        if id(component) in self._component_numbers:
+            return ["again", self._component_numbers[id(component)]]
+        self._component_numbers[id(component)] = len(self._component_numbers)
+
+        kind: type = type(component)
+        attrs = attributes(component)
+        description: list[Any] = [kind.__name__]
+        for name, role in _roles_of_possible_settings(kind, tuple(attrs)).items():
+            value = attrs[name]
+            if value is None or value is self._library_version:
                 continue
-            if self._counts(kind, name, role, value):
-                if (setting := self._attribute(name, value)) is not None:
-                    described.append([name, setting])
+
+            if self._is_setting(kind, name, role, value):
+                setting = self._describe_attribute(name, value)
+                if setting is not None:
+                    description.append([name, setting])
             elif role in (Role.STATE, Role.PROPERTY):
-                self.others += _foreign_in(value, self._kind, MAX_DEPTH)
-        return described
+                # Internal state is left out, but it may hold a mock or the user's own code.
+                self.foreign_objects += _find_foreign_objects(value, self._client_class, MAX_DEPTH)
+        return description
 
-    def _counts(self, owner: type, name: str, role: Role, value: Any) -> bool:
-        """Return whether an attribute within an API client belongs in the cache key.
+    def _is_setting(self, owner: type, name: str, role: Role, value: Any) -> bool:
+        """Return whether an attribute in an API client is a setting, rather than internal state.
 
-        The library's internal caches and tables do not. ``owner`` is the class with the attribute,
-        and ``role`` says whether the attribute looks like ordinary state or like a cache.
+        ``owner`` is the class that has the attribute. ``role`` says whether the code of that class
+        treats the attribute as ordinary state or as a cache.
         """
         kind: type = type(value)
-        if role is Role.STATE and (kind in PRIMITIVES or name[0] != "_"):
+        is_primitive = kind in PRIMITIVES
+        is_public = not name.startswith("_")
+        if role is Role.STATE and (is_primitive or is_public):
             return True
-        if role is Role.MEMO and kind in PRIMITIVES and name[0] != "_":  # such as ``use_cache``
+        if role is Role.MEMO and is_primitive and is_public:  # an option such as ``use_cache``
             return True
-        is_plain = kind in PRIMITIVES or issubclass(kind, list | set | dict)
-        if not (is_plain or _is_part(value, self._kind)):
-            return not (issubclass(kind, Enum) and _is_of_http(kind))  # whether a pool is open
-        if role is not Role.STATE:
-            return False
-        if may_be_client(owner) or _is_of_http(owner) or not is_compared_by_identity(owner):
+
+        is_data = is_primitive or issubclass(kind, list | set | dict)
+        if not is_data and not _is_component(value, self._client_class):
+            # A foreign object may affect results, except for an HTTP library's open/closed status.
+            is_connection_status = issubclass(kind, Enum) and _is_from_http_library(kind)
+            return not is_connection_status
+
+        return role is Role.STATE and self._is_private_setting(owner, name, value)
+
+    def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
+        """Return whether a container or component in a private attribute holds settings.
+
+        In a client or a configuration object, it does. In a helper object such as a serializer, it
+        is more often a lookup table or machinery.
+        """
+        owner_is_config = not is_compared_by_identity(owner)
+        if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
+
+        kind: type = type(value)
         if kind is dict:
             return len(value) <= MAX_OPTIONS and PRIMITIVES.issuperset(map(type, value.values()))
-        is_setting = may_be_client(kind) or secrets.may_hold_secret(name)
-        return is_setting or (_is_part(value, self._kind) and not is_compared_by_identity(kind))
+        if may_be_client(kind) or secrets.may_hold_secret(name):
+            return True
+        return _is_component(value, self._client_class) and not is_compared_by_identity(kind)
 
-    def _attribute(self, name: str, value: Any) -> Any:
+    def _describe_attribute(self, name: str, value: Any) -> Any:
+        """Describe one setting, with special handling for credentials and mounted transports."""
+        # Credentials that hold a callback renew themselves.
         if name.endswith("credentials") and any(map(callable, attributes(value).values())):
-            self.has_provider = True
+            self.has_credentials_provider = True
             return "provider"
-        if name.endswith("mounts") and type(value) is dict:  # proxies of the environment
-            value = {url: way for url, way in value.items() if way and not hasattr(way, "_pool")}
-        return self._value(value)
 
-    def _value(self, value: Any) -> Any:
+        if name.endswith("mounts") and type(value) is dict:
+            # httpx mounts a pooled transport, or None, for each proxy variable in the environment.
+            value = {
+                url: transport
+                for url, transport in value.items()
+                if transport and not hasattr(transport, "_pool")
+            }
+        return self._describe_value(value)
+
+    def _describe_value(self, value: Any) -> Any:
         """Convert a value in an API client to nested lists to hash; None for a pool, lock, etc."""
         kind: type = type(value)
+        if kind is str:
+            return secrets.masked(value, self._credential_variables, left_out=self.secrets)
         if kind in PRIMITIVES:
-            return secrets.masked(value, self._variables, self.secrets) if kind is str else value
-        if has_base(kind, _MACHINERY):
+            return value
+        if has_base(kind, _MACHINERY_CLASSES):
             return None
+
         if derives_from(kind, "http.cookiejar:CookieJar"):
-            return ["cookies", *sorted(_cookies_in(value, self._function).items())]
-        if kind in (list, tuple) or (issubclass(kind, tuple) and _is_of_http(kind)):
-            return ["items", *map(self._value, value)]
-        if _is_table(kind):
-            return self._entries(value)
-        if _is_part(value, self._kind):
-            return self._part(value)
-        if kind is MethodType and _is_part(value.__self__, self._kind):
-            return self._value((value.__func__, value.__self__))
-        if kind is FunctionType and not (value.__closure__ or is_user_code(value)):
+            cookies = _cookies_to_hash(value, self._function)
+            return ["cookies", *sorted(cookies.items())]
+        if kind in (list, tuple) or (issubclass(kind, tuple) and _is_from_http_library(kind)):
+            return ["items", *map(self._describe_value, value)]
+        if _is_plain_mapping(kind):
+            return self._describe_mapping(value)
+
+        if _is_component(value, self._client_class):
+            return self._describe_component(value)
+        if kind is MethodType and _is_component(value.__self__, self._client_class):
+            return self._describe_value((value.__func__, value.__self__))
+        if kind is FunctionType and not value.__closure__ and not is_user_code(value):
             return ["function", value.__module__, value.__qualname__]
-        self.others.append(value)
+
+        # Anything else is hashed by the caller, so only a placeholder goes here.
+        self.foreign_objects.append(value)
         return ["other"]
 
-    def _entries(self, table: Any) -> list[Any]:
-        pairs = table.multi_items() if hasattr(type(table), "multi_items") else table.items()
+    def _describe_mapping(self, mapping: Any) -> list[Any]:
+        """Describe a dict, or a mapping of headers or query parameters, whose keys may repeat."""
+        pairs = mapping.multi_items() if hasattr(type(mapping), "multi_items") else mapping.items()
         return [
-            [self._value(name), self._value(value)]
+            [self._describe_value(name), self._describe_value(value)]
             for name, value in list(pairs)
-            if not _is_about_software(name, value)
+            if not _is_software_header(name, value)
         ]
 
 
 @lru_cache(MAX_CLASSES)
-def _roles_of_settings(kind: type, names: tuple[str, ...]) -> list[tuple[str, Role]]:
-    """Return the attributes that may be settings. Those that the application has added all are."""
-    known = names_in_library(kind) if may_be_client(kind) else frozenset(names)
-    kept = [name for name in names if name not in known or not _DELIVERY().search(name)]
-    of_library = tuple(filter(known.__contains__, kept))
-    caches = {name: role for name, role in roles(kind, of_library).items() if role is not Role.NOTE}
-    caches |= dict.fromkeys(filter(_POOL().search, of_library), Role.SCRATCH)
-    return [(name, caches.get(name, Role.STATE)) for name in kept]
+def _roles_of_possible_settings(kind: type, names: tuple[str, ...]) -> dict[str, Role]:
+    """Classify the attributes of an API client's component as ordinary state or as caches.
+
+    Options such as timeouts and proxies are left out, since they do not affect the answers.
+    """
+    known_to_library = names_in_library(kind) if may_be_client(kind) else frozenset(names)
+
+    roles = {}
+    for name in names:
+        if name not in known_to_library:
+            roles[name] = Role.STATE  # the application has added it, so it may mean anything
+        elif _TRANSPORT_OPTION().search(name):
+            continue
+        elif _POOL_NAME().search(name):
+            roles[name] = Role.SCRATCH
+        else:
+            role = cache_roles(kind, (name,)).get(name, Role.STATE)
+            # What a library adds to a client after its construction may well be a setting.
+            roles[name] = Role.STATE if role is Role.NOTE else role
+    return roles
 
 
-def _is_about_software(header: object, value: object) -> bool:
+def _is_software_header(header: object, value: object) -> bool:
     """Return whether a header only tells which Python, libraries and codecs are installed."""
     is_text = type(header) is str and type(value) is str
     return is_text and bool(_SOFTWARE_HEADER().match(f"{header}: {value}"))
 
 
-def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
-    """Return the native objects, mocks and user's code inside an API client's internal state.
+@lru_cache(MAX_CLASSES)
+def _is_plain_mapping(kind: type) -> bool:
+    """Return whether this mapping consists of its items alone, as headers do."""
+    has_typical_name = kind.__name__.lower().endswith(("dict", "headers", "params"))
+    has_known_origin = kind is dict or _is_from_http_library(kind) or kind.__name__ == "OrderedDict"
+    return has_typical_name and has_known_origin and issubclass(kind, Mapping)
 
-    These may affect results, although the state around them is left out of the key. ``client`` is
-    the client's class, and ``levels`` limits the depth of the search.
+
+def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> list[Any]:
+    """Search an API client's internal state for the user's code, mocks and native objects.
+
+    These may affect results, although the state around them is left out of the key.
     """
     kind: Any = type(value)
-    if has_base(kind, _MACHINERY):
+    if has_base(kind, _MACHINERY_CLASSES):
         return []
-    if kind in (list, tuple, dict):
-        members = value.values() if kind is dict else value
-        inner = list(islice(members, MAX_OPTIONS))
-    elif _is_part(value, client):
-        inner = [] if may_be_client(kind) else list(attributes(value).values())
-    elif is_user_code(value if kind is FunctionType else kind) or package_of(kind) == "unittest":
-        return [value]
+
+    if kind is dict:
+        children = list(islice(value.values(), MAX_OPTIONS))
+    elif kind in (list, tuple):
+        children = list(value[:MAX_OPTIONS])
+    elif not _is_component(value, client_class):
+        return [value] if _is_foreign(value) else []
+    elif may_be_client(kind):
+        return []  # a reference back to a client
     else:
-        return [] if module_of(native_base(kind)) in _PLAIN_MODULES else [value]
-    objects = [item for item in inner if levels and type(item) not in PRIMITIVES]
-    return [found for item in objects for found in _foreign_in(item, client, levels - 1)]
+        children = list(attributes(value).values())
+
+    foreign_objects = []
+    for child in children:
+        if max_depth > 0 and type(child) not in PRIMITIVES:
+            foreign_objects += _find_foreign_objects(child, client_class, max_depth - 1)
+    return foreign_objects
 
 
-def _cookies_in(jar: Any, function: str) -> dict[tuple[str, str, str], str]:
-    """Return the cookies that count for a cached function, and note the jar for its call."""
-    if scope := current_scope.get():
-        scope.jars[id(jar)] = jar
+def _is_foreign(value: Any) -> bool:
+    """Return whether an object is the user's own, a mock, or implemented by a C extension."""
+    kind: Any = type(value)
+    definition = value if kind is FunctionType else kind
+    if is_user_code(definition) or package_of(kind) == "unittest":
+        return True
+    return module_of(native_base(kind)) not in _CONTAINER_MODULES
+
+
+# --- cookies --------------------------------------------------------------------------------------
+
+
+@contextmanager
+def receiving_cookies(function: str) -> Iterator[None]:
+    """Keep the cookies that servers set during this block out of a cached function's keys.
+
+    Otherwise, each response could change the client, and with it the key of the next call. A login
+    cookie is an exception, since it changes what the server answers.
+
+    Args:
+        function: The name of the running cached function. The keys of others are not affected.
+    """
+    scope = current_scope.get()
+    jars = list(scope.jars.values()) if scope else []  # the cookie jars in the call's key
+    watched_jars = [_JarInUse(jar, function) for jar in jars]
+    _jars_in_use.extend(watched_jars)
+    try:
+        yield
+    finally:
+        for watched_jar in watched_jars:
+            watched_jar.record_received_cookies()
+            _jars_in_use.remove(watched_jar)
+
+
+class _JarInUse:
+    """An `http.cookiejar.CookieJar`, and what it held when a cached function began to run."""
+
+    def __init__(self, jar: Any, function: str) -> None:
+        self.jar = jar
+        self.function = function
+        with jar._cookies_lock:
+            self._initial_cookies = set(jar)
+            self._initial_values = _cookies_to_hash(jar, function)
+
+    def record_received_cookies(self) -> None:
+        """Arrange for each cookie that a server has set since then to be hashed as it was before."""
+        with self.jar._cookies_lock:
+            for cookie in set(self.jar) - self._initial_cookies:
+                is_from_server = bool(cookie.domain)  # the program's own cookies have no domain
+                is_login = re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I)
+                if is_from_server and not is_login:
+                    initial_value = self._initial_values.get(_cookie_id(cookie))
+                    values_by_function = _values_before_receipt.setdefault(cookie, {})
+                    values_by_function.setdefault(self.function, initial_value)
+
+
+def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
+    """Return the cookie values that belong in a cached function's key.
+
+    A cookie that the function itself has received keeps the value that it had before.
+    """
+    scope = current_scope.get()
+    if scope:
+        scope.jars[id(jar)] = jar  # so that `receiving_cookies` watches it while the function runs
+
     with jar._cookies_lock:
-        uses = (use for use in list(_jars_in_use) if use.jar is jar and use.function == function)
-        if oldest := next(uses, None):  # another call of the function is running
-            oldest.note_received()
-        return {
-            (cookie.domain, cookie.path, cookie.name): value
-            for cookie in jar
-            if not _ROUTING_COOKIE().fullmatch(cookie.name)
-            if (value := _received.get(cookie, {}).get(function, cookie.value)) is not None
-        }
+        # Another call of the function may be running, and may already have received cookies.
+        for running in list(_jars_in_use):
+            if running.jar is jar and running.function == function:
+                running.record_received_cookies()
+                break
+
+        values = {}
+        for cookie in jar:
+            earlier_values = _values_before_receipt.get(cookie, {})
+            value = earlier_values.get(function, cookie.value)
+            if value is not None and not _ROUTING_COOKIE().fullmatch(cookie.name):
+                values[_cookie_id(cookie)] = value
+        return values
 
 
-def _is_part(value: Any, client: type) -> bool:
-    kind: type = type(value)
-    return _is_class_of_part(kind, client)
-
-
-@lru_cache(MAX_CLASSES)
-def _is_class_of_part(kind: type, client: type) -> bool:
-    is_of_http = _is_of_http(kind)
-    if native_base(kind) is not object or is_user_code(kind) or issubclass(kind, Enum):
-        return False
-    packages = {package_of(base) for base in client.__mro__ if not is_standard(base)}
-    return is_of_http or package_of(kind) in packages
-
-
-@lru_cache(MAX_CLASSES)
-def _is_of_http(kind: type) -> bool:
-    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_user_code(kind)
-
-
-@lru_cache(MAX_CLASSES)
-def _is_table(kind: type) -> bool:
-    """Return whether this mapping consists of its items alone, as headers do."""
-    is_named_so = kind.__name__.lower().endswith(("dict", "headers", "params"))
-    is_plain = kind is dict or _is_of_http(kind) or kind.__name__ == "OrderedDict"
-    return is_named_so and is_plain and issubclass(kind, Mapping)
+def _cookie_id(cookie: Any) -> _CookieId:
+    return cookie.domain, cookie.path, cookie.name

@@ -1,7 +1,9 @@
-"""Takes many values of one class apart at once, so that the loops over them run in C.
+"""Hashes long collections quickly, by splitting their items into *columns* (lists of components).
 
-50,000 dicts become three *columns*: their lengths, all their keys, and all their values. Each
-column is described like any other list. See docs/design/keys.md#large-inputs.
+50,000 dicts become three columns: their lengths, all their keys, and all their values. Each column
+is described like any other list. See docs/design/keys.md#large-inputs.
+
+This whole module is a hot path. It uses `map` and `itertools`, so that its loops run in C.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import gc
 import marshal
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from itertools import chain, compress, filterfalse, islice, repeat
@@ -23,152 +25,75 @@ from tiercluster.values.digests import checksum, digest, remembered
 from tiercluster.values.shapes import library_name
 
 PRIMITIVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+BUILT_IN_TYPES: Final = PRIMITIVES | {tuple, list, dict, set, frozenset}
 # These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
 SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
 
 MIN_ROWS: Final = 32  # fewer values are quicker to describe one by one
-MAX_KINDS: Final = 16  # classes in one column; each takes a pass over it
-# A column repeats what its values share. Above these means, each is hashed once on its own instead.
-MAX_CELLS: Final = 256  # for each item of the outermost collection
-MAX_INNER_CELLS: Final = 24  # for each container within those items
+MAX_KINDS: Final = 16  # the most types in one column, since each type takes a pass over it
+
+# If many rows share one large part, a column would repeat that part for each row. So above these
+# average sizes, the values are hashed one by one instead, which hashes a shared part only once.
+MAX_CELLS: Final = 256  # column length for each item of the outermost collection
+MAX_INNER_CELLS: Final = 24  # column length for each container within those items
 MAX_CELL_CHARS: Final = 2048
 MAX_ARRAY_BYTES: Final = 16 * 1024
-BATCH_ROWS: Final = 1024  # that are described at a time, so that they stay in the processor's cache
-BATCH_LARGE: Final = 64  # arrays or long strings that are copied at a time
-SLICE_CHARS: Final = 64 * 1024  # of a long text that are copied at a time
-MAX_PLAIN_DEPTH: Final = 12
-MAX_COPIES: Final = 2  # of an array's pointers, after which the hashes of its views are forgotten
+
+BATCH_ROWS: Final = 1024  # rows described at a time, so that they stay in the processor's cache
+BATCH_LARGE: Final = 64  # arrays or long strings copied at a time
+SLICE_CHARS: Final = 64 * 1024  # characters of a long text copied at a time
+MAX_PLAIN_DEPTH: Final = 12  # the deepest nesting that `containers_in_plain_rows` accepts
+MAX_COPIES: Final = 2  # the remembered views of an object array may total this multiple of its size
 
 Column = list[Any]
 
+_NUMERIC_DTYPE_KINDS = "biufc"  # bool, signed, unsigned, float, complex
 _NUMPY_NUMBER = re.compile(r"numpy\.(bool_?|(u?int|float|complex)\d+)")
-_IMMUTABLE = re.compile(rf"{_NUMPY_NUMBER.pattern}|numpy\.str_|pandas\.(NAType|NaTType)")
+_IMMUTABLE_LIBRARY_TYPE = re.compile(
+    rf"{_NUMPY_NUMBER.pattern}|numpy\.str_|pandas\.(NAType|NaTType)"
+)
 
 
-def by_kind(items: Column) -> tuple[bytes, list[Column]]:
-    """Group items by their class. Return the number of each item's group, and the groups."""
-    kinds = list(map(type, items))
-    numbers = {kind: number for number, kind in enumerate(dict.fromkeys(kinds))}
-    codes = bytes(map(numbers.__getitem__, kinds))
-    masks = (codes.translate(bytes(at) + b"\1" + bytes(255 - at)) for at in numbers.values())
-    return codes, [list(compress(items, mask)) for mask in masks]
+class Nesting(NamedTuple):
+    """The position of a column within a nested collection.
 
-
-def columns_of(group: Column, most_cells: int) -> list[Column] | None:
-    """Split containers, dates or numpy values of one class into lists of their components.
-
-    Returns None for another class, or if a column would be longer than ``most_cells``.
+    Attributes:
+        max_cells: The limit on the length of the columns nested in this column.
+        enclosing_groups: The groups of values from which this column was split, outermost first.
     """
-    kind: type = type(group[0])
-    if kind in (list, tuple, dict, set, frozenset):
-        return _of_containers(kind, group, most_cells)
-    if kind in SCALARS:
-        reduced = map(methodcaller("__reduce_ex__", 4), group)
-        return _of_containers(tuple, list(map(itemgetter(1), reduced)), most_cells)
-    name = library_name(kind) or ""
-    if _NUMPY_NUMBER.fullmatch(name):
-        return [[digest([b"".join(group)])]]
-    if name == "numpy.str_":
-        return [list(map(str.__str__, group))]
-    return _of_arrays(group) if name == "numpy.ndarray" else None
 
+    max_cells: int
+    enclosing_groups: tuple[Column, ...] = ()
 
-def _of_containers(kind: type, group: Column, most_cells: int) -> list[Column] | None:
-    lengths = list(map(len, group))
-    if sum(lengths) > most_cells:
-        return None
-    shape = [digest_of(lengths)]
-    items = _joined(group)
-    if kind is dict:
-        return [shape, items, _joined(map(dict.values, group))]
-    if kind in (list, tuple):
-        return [shape, items]
-    return [shape, _joined(map(sorted, group))] if are_sortable(items) else None
+    def enter(self, group: Column) -> Nesting:
+        """Return the position of the columns that a group is split into."""
+        return Nesting(self.max_cells, (*self.enclosing_groups, group))
 
+    def max_cells_for(self, group: Column) -> int:
+        """Return the limit on the length of a group's columns.
 
-def _of_arrays(arrays: Column) -> list[Column] | None:
-    dtypes = list(map(attrgetter("dtype"), arrays))
-    if dtypes[0].kind not in "biufc" or dtypes.count(dtypes[0]) < len(dtypes):
-        return None
-    # Dtypes are equal in spite of these.
-    if any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes)):
-        return None
-    if sum(map(attrgetter("nbytes"), arrays)) > MAX_ARRAY_BYTES * len(arrays):
-        return None
-    layouts = digest_of(list(map(attrgetter("shape", "flags.fnc"), arrays)))
-    data = (b"".join(map(type(arrays[0]).tobytes, batch)) for batch in batches(arrays, BATCH_LARGE))
-    return [[dtypes[0].str, layouts, digest(data)]]
+        Inner groups get a lower limit, since rows often share a larger container of settings.
+        """
+        if not self.enclosing_groups:
+            return self.max_cells
+        return min(self.max_cells, MAX_INNER_CELLS * len(group))
 
+    def may_be_cyclic(self, group: Column) -> bool:
+        """Return whether these values of one type may contain themselves, as linked nodes may."""
+        sample = group[0]
+        groups_of_same_type = [
+            enclosing for enclosing in self.enclosing_groups if type(enclosing[0]) is type(sample)
+        ]
+        if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
+            return False
 
-def are_sortable(members: Collection[Any]) -> bool:
-    """Return whether `sorted` gives the members of a set the same order in every process."""
-    return set(map(type, members)) in ({str}, {int}, set())
+        # The key of a hashable object must not depend on whether it is shared, so assume it is.
+        if isinstance(sample, Hashable):
+            return True
 
-
-def plain_containers(rows: Column) -> Column | None:
-    """Return every occurrence of a list or dict in some rows, or None if they are not plain.
-
-    *Plain* rows hold only lists, dicts, tuples and primitive values, within the size and depth
-    limits.
-    """
-    found: Column = []
-    level = rows
-    for _ in range(MAX_PLAIN_DEPTH):
-        kinds = list(map(type, level))
-        inner = set(kinds) - PRIMITIVES
-        if not inner:
-            return found
-        if not inner <= {dict, list, tuple}:
-            return None
-        level = list(compress(level, map(inner.__contains__, kinds)))
-        if sum(map(len, level)) > MAX_CELLS * len(rows):
-            return None
-        found += filterfalse(tuple.__instancecheck__, level) if tuple in inner else level
-        level = gc.get_referents(*level)  # it leaves out only keys that are strings
-    return None
-
-
-def plain_memory(rows: Column) -> bytes:
-    """Serialize plain rows quickly. Equal bytes imply equal rows, but not the reverse."""
-    return marshal.dumps(rows, 4)
-
-
-def digest_of_leaves(leaves: Column, kinds: set[type]) -> bytes:
-    """Hash many primitive values, whose classes are ``kinds``."""
-    if kinds.isdisjoint((str, bytes)):
-        return digest_of(leaves)
-    lengths = list(map(len if kinds == {str} else length_hint, leaves))
-    if sum(lengths) > MAX_CELL_CHARS * len(leaves):
-        texts = {id(leaf): leaf for leaf in leaves if length_hint(leaf) > SLICE_CHARS}
-        digests = {address: [digest_of_text(text)] for address, text in texts.items()}
-        shortened = list(map(digests.get, map(id, leaves), leaves))
-        return digest(map(_digest_of_long, batches(shortened, BATCH_LARGE)))
-    return digest_of((lengths, "".join(leaves)) if kinds == {str} else leaves)
-
-
-def _digest_of_long(leaves: Column) -> bytes:
-    def compute() -> bytes:
-        distinct = dict(zip(map(id, leaves), leaves, strict=True))
-        digests = {address: digest_of(leaf) for address, leaf in distinct.items()}
-        return digest(digests[id(leaf)] for leaf in leaves)
-
-    memory = plain_memory(leaves)
-    return remembered(lambda: [b"leaves", memory], compute)
-
-
-def digest_of_text(text: str | bytes) -> bytes:
-    """Hash a long string, without a copy of the whole."""
-
-    def memory() -> Iterator[bytes]:
-        yield b"text"
-        for start in range(0, len(text), SLICE_CHARS):
-            yield marshal.dumps(text[start : start + SLICE_CHARS], 2)
-
-    return digest_of(("text", remembered(memory, lambda: digest(memory()))))
-
-
-def _joined(containers: Any) -> Column:
-    return list(chain.from_iterable(containers))
+        group_ids = set(map(id, group))
+        enclosing_ids = map(id, chain.from_iterable(groups_of_same_type))
+        return not group_ids.isdisjoint(enclosing_ids)
 
 
 def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
@@ -178,77 +103,281 @@ def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
         yield batch
 
 
-# --- arrays of objects ----------------------------------------------------------------------------
+def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
+    """Group items by their type. Return the number of each item's group, and the groups.
+
+    For example, ``[1, "a", 2]`` gives ``bytes([0, 1, 0])`` and ``[[1, 2], ["a"]]``.
+    """
+    types = list(map(type, items))
+    number_by_type = {kind: number for number, kind in enumerate(dict.fromkeys(types))}
+    group_numbers = bytes(map(number_by_type.__getitem__, types))
+
+    groups = []
+    for number in number_by_type.values():
+        # Translating with this table turns the group's number into 1, and all others into 0.
+        table = bytearray(256)
+        table[number] = 1
+        is_in_group = group_numbers.translate(table)
+        groups.append(list(compress(items, is_in_group)))
+    return group_numbers, groups
 
 
-class _Cells(NamedTuple):
+def split_into_columns(group: Column, max_cells: int) -> list[Column] | None:
+    """Split containers, dates or numpy values of one type into lists of their components.
+
+    Return None for any other type, or if a column would be longer than ``max_cells``.
+    """
+    kind: type = type(group[0])
+    if kind in (list, tuple, dict, set, frozenset):
+        return _split_containers(kind, group, max_cells)
+
+    if kind in SCALARS:
+        # Treat each date, time or Decimal as the tuple of its constructor's arguments.
+        reductions = map(methodcaller("__reduce_ex__", 4), group)
+        argument_tuples = list(map(itemgetter(1), reductions))
+        return _split_containers(tuple, argument_tuples, max_cells)
+
+    type_name = library_name(kind)
+    if type_name == "numpy.ndarray":
+        return _split_arrays(group)
+    if type_name == "numpy.str_":
+        return [list(map(str.__str__, group))]
+    if type_name and _NUMPY_NUMBER.fullmatch(type_name):
+        raw_bytes = b"".join(group)  # numpy's numbers support the buffer protocol
+        return [[digest([raw_bytes])]]
+    return None
+
+
+def _split_containers(kind: type, containers: Column, max_cells: int) -> list[Column] | None:
+    """Split built-in containers into a column with a hash of their lengths, and one of all items.
+
+    Dicts get a third column for their values. Return None if there are too many items, or if the
+    containers are sets whose members cannot be sorted.
+    """
+    lengths = list(map(len, containers))
+    if sum(lengths) > max_cells:
+        return None
+
+    lengths_column = [digest_of(lengths)]
+    items = _flatten(containers)
+    if kind is dict:
+        return [lengths_column, items, _flatten(map(dict.values, containers))]
+    if kind in (list, tuple):
+        return [lengths_column, items]
+    if are_sortable(items):
+        return [lengths_column, _flatten(map(sorted, containers))]
+    return None
+
+
+def _split_arrays(arrays: Column) -> list[Column] | None:
+    """Reduce many small numeric arrays of one dtype to a single column. Return None for others."""
+    dtypes = list(map(attrgetter("dtype"), arrays))
+    dtype = dtypes[0]
+    all_have_same_dtype = dtypes.count(dtype) == len(dtypes)
+    if dtype.kind not in _NUMERIC_DTYPE_KINDS or not all_have_same_dtype:
+        return None
+
+    # Dtypes compare equal even if their metadata or field names differ.
+    if any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes)):
+        return None
+
+    total_bytes = sum(map(attrgetter("nbytes"), arrays))
+    if total_bytes > MAX_ARRAY_BYTES * len(arrays):
+        return None
+
+    layouts = list(map(attrgetter("shape", "flags.fnc"), arrays))  # "fnc" means Fortran order
+    to_bytes = type(arrays[0]).tobytes
+    data = (b"".join(map(to_bytes, batch)) for batch in batches(arrays, BATCH_LARGE))
+    return [[dtype.str, digest_of(layouts), digest(data)]]
+
+
+def _flatten(containers: Iterable[Iterable[Any]]) -> Column:
+    return list(chain.from_iterable(containers))
+
+
+def are_sortable(members: Collection[Any]) -> bool:
+    """Return whether `sorted` gives the members of a set the same order in every process."""
+    return set(map(type, members)) in ({str}, {int}, set())
+
+
+# --- primitive values -----------------------------------------------------------------------------
+
+
+def containers_in_plain_rows(rows: Column) -> Column | None:
+    """Return every occurrence of a list or dict in JSON-like rows, or None for other rows.
+
+    The rows must hold only lists, dicts, tuples and primitive values, within the limits on size
+    and depth. They are searched breadth first, a whole level at a time.
+    """
+    lists_and_dicts: Column = []
+    level = rows
+    for _ in range(MAX_PLAIN_DEPTH):
+        types = list(map(type, level))
+        container_types = set(types) - PRIMITIVES
+        if not container_types:
+            return lists_and_dicts
+        if not container_types <= {dict, list, tuple}:
+            return None
+
+        is_container = map(container_types.__contains__, types)
+        containers = list(compress(level, is_container))
+        if sum(map(len, containers)) > MAX_CELLS * len(rows):
+            return None
+
+        if tuple in container_types:
+            lists_and_dicts += filterfalse(tuple.__instancecheck__, containers)
+        else:
+            lists_and_dicts += containers
+
+        # The quickest way to get all their items. It omits only dict keys that are strings.
+        level = gc.get_referents(*containers)
+    return None
+
+
+def plain_memory(rows: Column) -> bytes:
+    """Serialize JSON-like rows quickly. Equal bytes imply equal rows, but not the reverse."""
+    return marshal.dumps(rows, 4)
+
+
+def digest_of_primitives(values: Column, types: set[type]) -> bytes:
+    """Hash many primitive values, whose types are given."""
+    if types.isdisjoint((str, bytes)):
+        return digest_of(values)
+
+    are_all_strings = types == {str}
+    length_of = len if are_all_strings else length_hint  # the latter is 0 for a number
+    lengths = list(map(length_of, values))
+    if sum(lengths) > MAX_CELL_CHARS * len(values):
+        return _digest_of_long_texts(values)
+
+    if are_all_strings:  # one long string is quicker to serialize than many short ones
+        return digest_of((lengths, "".join(values)))
+    return digest_of(values)
+
+
+def _digest_of_long_texts(values: Column) -> bytes:
+    """Hash primitive values that include long strings, without copying many of those at once."""
+    # Replace each very long string by its hash, which is computed once even if the string repeats.
+    huge_texts = {id(value): value for value in values if length_hint(value) > SLICE_CHARS}
+    replacements = {text_id: [digest_of_text(text)] for text_id, text in huge_texts.items()}
+    shortened = [replacements.get(id(value), value) for value in values]
+
+    return digest(_digest_of_batch(batch) for batch in batches(shortened, BATCH_LARGE))
+
+
+def _digest_of_batch(values: Column) -> bytes:
+    """Hash a few long values. An object that repeats is hashed once, and the result is memoized."""
+
+    def compute() -> bytes:
+        distinct = {id(value): value for value in values}
+        digests = {value_id: digest_of(value) for value_id, value in distinct.items()}
+        return digest(digests[id(value)] for value in values)
+
+    serialized = plain_memory(values)
+    return remembered(lambda: [b"leaves", serialized], compute)
+
+
+def digest_of_text(text: str | bytes) -> bytes:
+    """Hash a long string slice by slice, to avoid a copy of the whole. The result is memoized."""
+
+    def serialized_slices() -> Iterator[bytes]:
+        yield b"text"
+        for start in range(0, len(text), SLICE_CHARS):
+            yield marshal.dumps(text[start : start + SLICE_CHARS], 2)
+
+    text_digest = remembered(serialized_slices, lambda: digest(serialized_slices()))
+    return digest_of(("text", text_digest))
+
+
+# --- numpy arrays of Python objects ---------------------------------------------------------------
+
+
+class _HashedView(NamedTuple):
     """The remembered hash of one view of an object array.
 
-    The ``copy`` keeps the elements alive, so that no other object can reuse their addresses.
+    Attributes:
+        copy: A copy of the view. It keeps the elements alive, so that no other object can reuse
+            their addresses.
+        pointer_checksum: A checksum of those addresses.
+        digest: The hash of the elements.
     """
 
     copy: Any
-    pointers: bytes  # their checksum
+    pointer_checksum: bytes
     digest: bytes
 
 
-class _Views:
-    """The views of one array that were hashed, by their layout, and the number of their cells."""
+class _ViewMemo:
+    """The hashed views of one array, by their memory layout, and their total number of elements."""
 
     def __init__(self) -> None:
-        self.known: dict[tuple[Any, ...], _Cells] = {}
-        self.cells = 0
+        self.known: dict[tuple[Any, ...], _HashedView] = {}
+        self.element_count = 0
 
 
-_views: dict[int, _Views] = {}  # by the id of the array that owns the memory, while that lives
+_views: dict[int, _ViewMemo] = {}  # by the id of the array that owns the memory, while that lives
 
 
-def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
-    """Hash the elements of a numpy object array, with ``describe`` for non-primitive ones.
+def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes]) -> bytes:
+    """Hash the elements of a numpy array whose dtype is ``object``.
 
-    If all elements are immutable, the hash is remembered: equal pointers then mean equal values.
+    If all elements are immutable, the hash is remembered: as long as the array holds the same
+    pointers, it holds the same values. ``hash_elements`` hashes a list of arbitrary objects.
     """
-    array = array.T if array.flags.fnc else array
+    if array.flags.fnc:  # Fortran order; transposing lets us read the memory sequentially
+        array = array.T
     if array.size < MIN_ROWS:
-        return describe(array.ravel().tolist())
-    views = _views_with(array)
-    layout = array.__array_interface__["data"][0], array.shape, array.strides
-    known = views.known.get(layout)
-    if known and known.pointers == checksum([array.ravel()]):
-        return known.digest
-    if views.known.pop(layout, None):
-        views.cells -= array.size
+        return hash_elements(array.ravel().tolist())
+
+    memo = _view_memo_for(array)
+    address, _ = array.__array_interface__["data"]
+    layout = (address, array.shape, array.strides)
+    previous = memo.known.get(layout)
+    if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
+        return previous.digest
+    if memo.known.pop(layout, None):  # an element has been replaced since then
+        memo.element_count -= array.size
+
     copy = array.flatten()
-    cells = copy.tolist()
-    kinds = set(map(type, cells))
-    if kinds <= PRIMITIVES:
-        found = digest(digest_of_leaves(batch, kinds) for batch in batches(cells))
+    elements = copy.tolist()
+    types = set(map(type, elements))
+    if types <= PRIMITIVES:
+        result = digest(digest_of_primitives(batch, types) for batch in batches(elements))
     else:
-        found = describe(cells)
-    if _are_immutable(cells, kinds):
-        views.known[layout] = _Cells(copy, checksum([copy]), found)
-        views.cells += array.size
-    return found
+        result = hash_elements(elements)
+
+    if _are_immutable(elements, types):
+        memo.known[layout] = _HashedView(copy, checksum([copy]), result)
+        memo.element_count += array.size
+    return result
 
 
-def _views_with(array: Any) -> _Views:
+def _view_memo_for(array: Any) -> _ViewMemo:
+    """Return the remembered hashes for all views of the memory behind a numpy array."""
     owner = array
     while type(owner.base) is type(array):
         owner = owner.base
-    views = _views.get(id(owner))
-    if views is None:
-        finalize(owner, _views.pop, id(owner), None).atexit = False
-    if views is None or views.cells > MAX_COPIES * owner.size:
-        views = _Views()
-        _views[id(owner)] = views
-    return views
+
+    memo = _views.get(id(owner))
+    if memo is None:
+        # Drop the memo when the array that owns the memory is garbage collected.
+        finalizer = finalize(owner, _views.pop, id(owner), None)
+        finalizer.atexit = False
+
+    # The memo holds a copy of each view, so it starts afresh once those take too much memory.
+    if memo is None or memo.element_count > MAX_COPIES * owner.size:
+        memo = _ViewMemo()
+        _views[id(owner)] = memo
+    return memo
 
 
-def _are_immutable(cells: Column, kinds: set[type]) -> bool:
-    if not kinds.isdisjoint((datetime, time)):  # a zone may be any object
-        zones = map(getattr, cells, repeat("tzinfo"), repeat(None))
+def _are_immutable(elements: Column, types: set[type]) -> bool:
+    """Return whether none of the elements, whose types are given, can ever change."""
+    if datetime in types or time in types:
+        # A time zone other than a fixed offset may be any mutable object.
+        zones = map(getattr, elements, repeat("tzinfo"), repeat(None))
         if not {NoneType, timezone}.issuperset(map(type, zones)):
             return False
-    return all(
-        _IMMUTABLE.fullmatch(library_name(kind) or "") for kind in kinds - PRIMITIVES - SCALARS
-    )
+
+    other_types = types - PRIMITIVES - SCALARS
+    return all(_IMMUTABLE_LIBRARY_TYPE.fullmatch(library_name(kind) or "") for kind in other_types)

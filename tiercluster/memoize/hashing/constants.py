@@ -1,7 +1,8 @@
-"""The values that were declared with `tiercluster.constant`, which keys know by identity.
+"""Remembers the hashes of values that were declared unchanging with `tiercluster.constant`.
 
-An entry must go before another object gets the value's id. Mostly a weak reference sees to that.
-Lists, dicts, tuples and strings have none, so they are held here until nothing else holds them.
+Values are looked up by id, so an entry must be removed before another object can reuse that id.
+Usually a weak reference takes care of that. Lists, dicts, tuples and strings do not support weak
+references, so they are kept alive here until nothing else refers to them.
 """
 
 from __future__ import annotations
@@ -14,9 +15,8 @@ from typing import Any, Final
 from weakref import ref
 
 from tiercluster.common.threads import fork_lock
-from tiercluster.memoize.symbols import Symbol
 
-MAX_HELD: Final = 1024  # values without weak references; an older one is checked like any other
+MAX_HELD: Final = 1024  # limits the values kept alive; an older one is hashed like any other
 
 
 @dataclass(eq=False, slots=True)
@@ -26,14 +26,14 @@ class Constant:
     Code is held weakly, since its globals or its closure may lead back to the value.
 
     Attributes:
-        definitions: The functions, classes and modules whose code counts, each with its name.
+        definitions: The functions, classes and modules whose code is hashed, with their names.
         kinds: The classes of the value and its parts.
         variables: The environment variables that the value refers to.
         watcher: The weak reference that removes this entry when the value dies.
     """
 
     digest: bytes
-    definitions: Sequence[tuple[Symbol, ref[Any]]]
+    definitions: Sequence[tuple[str, ref[Any]]]
     kinds: Collection[type]
     variables: Sequence[str]
     paths: Sequence[str]
@@ -45,35 +45,41 @@ class Constant:
 
 
 CONSTANTS: Final[dict[int, Constant]] = {}  # by the id of the value
-_held: dict[int, object] = {}
+_kept_alive: dict[int, object] = {}  # the values without weak references, the oldest first
 
 
 def declare(value: object, constant: Constant) -> None:
     """Remember a value's description for as long as the value lives."""
+    value_id = id(value)
     with fork_lock():
         try:
-            constant.watcher = ref(value, partial(CONSTANTS.pop, id(value)))
-        except TypeError:
-            _held[id(value)] = value
-        CONSTANTS[id(value)] = constant
-        if len(_held) > MAX_HELD:
-            forget(next(iter(_held)))
+            # The callback gets the dead reference, which serves as the default for `pop`.
+            constant.watcher = ref(value, partial(CONSTANTS.pop, value_id))
+        except TypeError:  # the type does not support weak references
+            _kept_alive[value_id] = value
+        CONSTANTS[value_id] = constant
+
+        if len(_kept_alive) > MAX_HELD:
+            oldest_id = next(iter(_kept_alive))
+            forget(oldest_id)
 
 
-def forget(address: int) -> None:
+def forget(value_id: int) -> None:
     """Undo the declaration of the value with this id, if there is one."""
     with fork_lock():
-        CONSTANTS.pop(address, None)
-        _held.pop(address, None)
+        CONSTANTS.pop(value_id, None)
+        _kept_alive.pop(value_id, None)
 
 
 def release_unused() -> None:
-    """Free the values that are held only here."""
+    """Free the values that nothing but this module refers to."""
     with fork_lock():
-        for address in list(_held):
-            if getrefcount(_held.get(address)) <= 2:  # the dict's reference, and the argument
-                forget(address)
+        for value_id in list(_kept_alive):
+            # Two references remain in any case: that of the dict, and the argument of this call.
+            if getrefcount(_kept_alive.get(value_id)) <= 2:
+                forget(value_id)
 
 
 def has_constant(values: Collection[object]) -> bool:
+    """Return whether any of the values was declared with `tiercluster.constant`."""
     return not CONSTANTS.keys().isdisjoint(map(id, values))

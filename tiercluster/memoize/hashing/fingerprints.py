@@ -1,35 +1,31 @@
-"""Fingerprints: hashes of values, from which the keys of cached functions are built.
+"""Hashes values for cache keys, by first *describing* each value as nested lists of primitives.
 
-Two values have the same fingerprint only if code could not tell them apart; otherwise a call could
-get the result of another. A value has the same fingerprint in every process; otherwise processes
-would miss each other's results and invalidations. A value for which this cannot be guaranteed is
-refused with TypeError.
+The hash of a value is its *fingerprint*. Two values have the same fingerprint only if code could
+not tell them apart; otherwise a call could get the result of another. A value has the same
+fingerprint in every process; otherwise processes would miss each other's results and invalidations.
+A value for which this cannot be guaranteed is refused with TypeError.
 
 A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores the
 order of a set, which Python does not keep stable, and whether two equal values are one object if
-they are hashed by value, as tuples are. The exact rules come first: for built-in types, for code,
-and for arrays and tables, which are described by the components that they are serialized as. Any
-other object consists of what `states` says.
+they are hashed by value, as tuples are. Built-in types, code, arrays and tables have rules of their
+own. Any other object is described by its state, as `states` reads it.
 
-Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
+Code and files appear only by name here. A `Description` collects them, so that `reach` and `inputs`
 can add their contents. See docs/design/keys.md#arguments.
 """
 
 from __future__ import annotations
 
-import gc
 import io
 import logging
 import os
 import re
-import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import is_dataclass
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
-from itertools import chain, compress, count, filterfalse, islice, repeat
+from itertools import compress, count, filterfalse, repeat
 from operator import contains, length_hint, ne
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
@@ -37,7 +33,6 @@ from types import (
     ClassMethodDescriptorType,
     CodeType,
     FunctionType,
-    GetSetDescriptorType,
     MethodDescriptorType,
     MethodType,
     ModuleType,
@@ -47,7 +42,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
-from tiercluster.memoize.bugs import call_user_code
+from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     class_identity,
@@ -56,68 +51,67 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
-from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES, slashed
+from tiercluster.platforms.paths import POSIX_NAMES, slashed
 from tiercluster.values.classes import (
     ALIAS,
     MAX_CLASSES,
     attributes,
     class_named,
     module_of,
-    native_base,
     note_copy,
     package_of,
 )
 from tiercluster.values.digests import remembered
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
 
-from . import columns
-from .cache_attributes import Role, is_written, roles
-from .changes import Entry, Fingerprint, Position, fill_of
+from . import callables, columns
+from .cache_attributes import Role, cache_roles, is_written, refine_role
+from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, find_fill
 from .clients import Settings, holds_headers, may_be_client, reads_store
-from .columns import MIN_ROWS, PRIMITIVES, SCALARS, Column
+from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
 from .constants import CONSTANTS, Constant, has_constant
 from .labels import Labels
-from .models import is_model, is_module, model_state, with_sorted_indices
-from .references import DataPath, path_in, texts_in, variables_in
+from .models import is_model, is_torch_module, model_state, with_sorted_indices
+from .references import DataPath, data_path_in, possible_references, variables_in
 from .secrets import masked_attributes, may_hold_secret
+from .set_order import SetSorter
 from .states import (
     State,
+    find_singletons,
     has_base,
     is_compared_by_identity,
-    is_proxy,
     is_record,
+    is_sentinel_class,
     is_standard,
     peek_attribute,
+    spoofs_class,
     state_of,
-    states_of,
-    without_notes,
+    states_of_records,
+    without_wraps_metadata,
 )
 from .type_hints import TYPING_MODULES, type_structure
 
+# The ``hash_by`` option: for each class, a function that returns a substitute to hash instead.
 HashBy = Mapping[type[Any], Callable[[Any], Any]]
 
-MAX_DEPTH: Final = 50  # of the recursion; what lies deeper waits in a queue
-MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few seconds
-MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
-MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
-OUTLINE_DEPTHS: Final = (1, 4, 16)  # to which a set's members are compared, until all differ
-MAX_OUTLINED: Final = 256  # parts of one object in that comparison
-LRU_CACHE_WRAPPER: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
-_BUILT_IN = PRIMITIVES | {tuple, list, dict, set, frozenset}
-_INLINE = frozenset((tuple, list, dict, set))
-_MEMOS = (dict, OrderedDict, defaultdict)
-_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
-_WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
+MAX_DEPTH: Final = 50  # limits the recursion; deeper objects wait in a queue
+MAX_OBJECTS: Final = 200_000  # limits that queue for one value; this many take a few seconds
+MAX_PATHS: Final = 10_000  # the most files that the library objects in one value may name
+MAX_INLINE: Final = 16  # a container of this many primitives is described anew at each occurrence
+LRU_CACHE_WRAPPER: Final[type] = type(cache(len))  # what `functools.lru_cache` returns
+
+_INLINE_CONTAINERS = frozenset((tuple, list, dict, set))
+_DICT_TYPES = (dict, OrderedDict, defaultdict)
+_METHOD_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
+_TYPE_HINT_MODULES = (*TYPING_MODULES, "types")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # Classes whose objects report on a computation or schedule it, and do not change its result.
-_INERT = (
+_INERT_CLASSES = (
     r"logging\.(Logger|LoggerAdapter|Handler)|(structlog|loguru)\..*Logger\w*"
     r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier)"
     r"|asyncio\.locks\.(Lock|Semaphore)|concurrent\.futures\._base\.Executor"
     r"|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
 )
-_OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 
 
 class StandsFor:
@@ -144,119 +138,140 @@ class Scope(NamedTuple):
     untracked: frozenset[str] = frozenset()
 
 
-class Holder(Enum):
-    """The kind of object whose state contains the value that is being described."""
+class TooLarge(TypeError):
+    """A value is too large to hash. No single part is the cause, so none can be left out."""
 
-    USER = auto()
-    LIBRARY = auto()  # its strings may refer to files and to the environment
-    WRAPPER = auto()  # of a library's decorator: what has no fingerprint there is its machinery
+
+class Holder(Enum):
+    """The kind of object that contains the value that is being described."""
+
+    USER = auto()  # the user's own data
+    LIBRARY = auto()  # a library's object, whose strings may name files or environment variables
+    WRAPPER = auto()  # a library's decorator object, whose unhashable parts are only its machinery
 
 
 class _Context(NamedTuple):
-    """The surroundings of the value that is being described.
+    """Where the value that is being described was found.
 
     Attributes:
         holder: The kind of object that contains the value.
-        owner: The outermost enclosing library object that is compared by identity. If the value is
-            a socket or a lock, the owner is a *handle*, and is hashed by its class alone.
+        possible_handle: The outermost enclosing library object that is compared by identity, if
+            any. If it contains something unhashable, such as a socket, it is a *handle*, and is
+            hashed by its class alone.
     """
 
     holder: Holder = Holder.USER
     possible_handle: Any = None
 
 
-class _Cached(NamedTuple):
-    """An entry of an object's internal cache, which is hashed separately from the object.
+_IN_USER_DATA = _Context()
+
+
+class _Handle(NamedTuple):
+    """A library object, such as a connection, and the error that hashing a part of it raised."""
+
+    value: Any
+    error: Exception
+
+
+class _DeferredEntry(NamedTuple):
+    """An entry of an object's internal cache, which is hashed after the object itself.
 
     Attributes:
-        place: The object's number, the attribute's name, and the key if the cache is a dict.
+        object_index: How many objects the walk had visited, including the one with the cache.
+        attribute: The name of the attribute that holds the cache.
+        key: ``(key,)`` for an item of a dict, and ``()`` if the attribute is the cached value.
     """
 
-    place: tuple[int, str, Any]
+    object_index: int
+    attribute: str
+    key: tuple[Any, ...]
     role: Role
     value: Any
     context: _Context
 
 
-class _Nesting(NamedTuple):
-    """The position of a column within a nested collection.
-
-    Attributes:
-        most_cells: The limit on the length of the columns nested in this column.
-        groups: The enclosing groups of values, from which this column was split.
-    """
-
-    most_cells: int
-    groups: tuple[Column, ...] = ()
-
-    def most_cells_of(self, group: Column) -> int:
-        """Return the limit on the length of a group's columns.
-
-        Inner groups get a lower limit, since rows often share a larger container of settings.
-        """
-        if not self.groups:
-            return self.most_cells
-        return min(self.most_cells, columns.MAX_INNER_CELLS * len(group))
-
-    def may_recur(self, group: Column) -> bool:
-        """Return whether these values may be in an enclosing group, too, as in a cycle."""
-        alike = [outer for outer in self.groups if type(outer[0]) is type(group[0])]
-        if not alike or isinstance(group[0], tuple):  # a cycle needs something mutable
-            return False
-        if isinstance(group[0], Hashable):  # its key must not depend on whether it is shared
-            return True
-        return not set(map(id, group)).isdisjoint(map(id, chain.from_iterable(alike)))
-
-
-class TooLarge(TypeError):
-    """A value is too large to hash. No single part is the cause, so none can be left out."""
-
-
-_OUTSIDE = _Context()
-
-
 class _Graph:
-    """The objects in one value. Each is described once, however they refer to each other.
+    """The state of the walk through one value, in which each object is described only once.
 
-    Mostly an object stands for itself by the hash of its state. But one that is compared by
-    identity, contains itself or lies too deep gets a number, and is described later. The numbers
-    follow the order of the walk, so they are the same in every process.
+    An object is usually represented by the hash of its state. But an object that is compared by
+    identity, contains itself or lies too deep is represented by a number, and is described later.
+    The numbers follow the order of the walk, so they are the same in every process.
     """
 
     def __init__(self) -> None:
-        self.known: dict[int, tuple[Any, Any]] = {}  # with the object, so that its id stays its own
-        self.open: set[int] = set()
-        self.numbered: list[Any] = []
-        self.waiting: deque[tuple[Any, _Context]] = deque()
-        self.current: Any = None  # the one that was taken from ``waiting``
-        self.classes: dict[int, tuple[list[Any], type]] = {}
-        self.singletons: dict[type, dict[int, tuple[str, Any]]] = {}
-        self.outlines: dict[tuple[int, int], tuple[bytes, Any]] = {}  # by id and depth
-        self.mere_texts: set[str] = set()  # they name no file, like the version in each tree
-        self.objects = 0
-        self.users_objects: list[tuple[str, list[Any], list[Any]]] = []  # see `Fingerprint.objects`
-        self.cached: list[_Cached] = []
-        self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
-        self.repeats: list[tuple[int, int]] = []  # where those occur again
-        self.mutables: list[Any] = []  # at each occurrence; see `Description._shared`
-        self.positions: list[Position] = []
-        self.layouts: list[bytes] = []  # of sparse matrices, as they are before any sorting
-        self.variables: list[tuple[str, str | None]] = []  # of the environment
+        self.descriptions: dict[int, list[Any]] = {}  # by the id of the object
+        self.class_descriptions: dict[int, list[Any]] = {}  # by the id of the class
+        self.kept_alive: list[Any] = []  # so that no other object can reuse one of those ids
+        self.in_progress: set[int] = set()  # the ids of the objects on the current path
+        self.objects = 0  # how many objects with attributes have been visited
 
-    def number(self, value: Any, context: _Context) -> list[Any]:
+        self.numbered: list[Any] = []
+        self.queue: deque[tuple[Any, _Context]] = deque()  # numbered, but not yet described
+        self.dequeued: Any = None  # the object from the queue that is being described
+
+        # These only avoid repeated work.
+        self.set_sorter = SetSorter()
+        self.singleton_names: dict[type, dict[int, str]] = {}
+        self.plain_strings: set[str] = set()  # known to name no file or environment variable
+
+        self.deferred_entries: list[_DeferredEntry] = []
+        self.cache_owner_indexes: dict[int, int] = {}  # by id, the count of ``objects`` before it
+        self.cache_owner_repeats: list[tuple[int, int]] = []  # that count at a repeat, and at first
+
+        self.mutables: list[Any] = []  # one item for each occurrence; see `_SharingTracker`
+        self.user_objects: list[ObjectSnapshot] = []
+        self.stream_positions: list[StreamPosition] = []
+        self.unsorted_matrix_digests: list[bytes] = []
+        self.environment: list[tuple[str, str | None]] = []  # the variables that the value names
+
+    def enqueue(self, value: Any, context: _Context) -> list[Any]:
+        """Queue an object to be described later, and return the number that represents it."""
         if len(self.numbered) >= MAX_OBJECTS:
             raise TooLarge(f"it consists of more than {MAX_OBJECTS:,} objects")
-        described = ["number", len(self.numbered)]
-        self.known[id(value)] = described, value
+
+        reference = ["number", len(self.numbered)]
+        self.descriptions[id(value)] = reference
         self.numbered.append(value)
-        self.waiting.append((value, context))
-        return described
+        self.queue.append((value, context))
+        return reference
+
+
+class _SharingTracker:
+    """Detects that the same mutable object occurs more than once in the arguments of a call.
+
+    Code can tell ``f(a, a)`` from ``f(a, a.copy())``, so the two calls need different keys.
+    """
+
+    def __init__(self) -> None:
+        self._occurrences: list[Any] = []
+        self._first_index_by_id: dict[int, int] = {}
+
+    def add(self, mutables: list[Any]) -> list[tuple[int, int]]:
+        """Record more occurrences of objects, and return those that repeat an earlier one.
+
+        Each repeat is a pair of indexes among all occurrences so far: its own, and that of the
+        first occurrence. For example, ``[a, b, a]`` gives ``[(2, 0)]``.
+        """
+        start = len(self._occurrences)
+        self._occurrences += mutables
+
+        # Hot path: there may be millions of objects, so these loops run in C.
+        ids = map(id, mutables)
+        first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
+        all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
+        if all_are_distinct:
+            return []
+
+        is_repeat = map(ne, first_indexes, count(start))
+        return list(compress(enumerate(first_indexes, start), is_repeat))
 
 
 class Description:
     """Converts values to nested lists of primitive values, and hashes those lists.
 
-    Each list begins with the kind of thing that it describes, so different types never look alike.
+    Each list begins with a tag for the kind of thing that it describes, so different types never
+    look alike. For example, ``(1, [2])`` is described as ``["tuple", 1, ["list", 2]]``.
 
     Attributes:
         definitions: The functions, classes and modules in the values whose code must be hashed too,
@@ -264,40 +279,46 @@ class Description:
         paths: The file paths in the values.
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
-        includes_class_code: The classes' code will be added, so their names need not be unique.
-        trusts_constants: A value in `constants` is described as it was when it was declared.
         has_store: The values hold a client of a data store, whose data is in no fingerprint.
+        includes_class_code: The code of classes will be hashed too, so that their names need not be
+            unique.
+        trusts_constants: A value in `constants` is described as it was when it was declared.
         scope: The cached function that the fingerprints are for.
     """
 
+    # Every hit creates a `Description`, so these defaults are class attributes.
     includes_class_code = True
     trusts_constants = True
     has_tensors = False
     has_store = False
     scope = Scope()
-    _primitive_types = PRIMITIVES
-    _context = _OUTSIDE
+    _primitive_types = PRIMITIVES  # values of these types are their own descriptions
+    _context = _IN_USER_DATA
     _graph: _Graph
-    _mutables: list[Any] | None = None  # the mutable objects in all arguments so far
-    _enclosing: Sequence[_Graph] = ()  # the graphs of the values whose caches hold this value
+    _is_for_arguments = False
+    _sharing: _SharingTracker | None = None
+    _enclosing_graphs: Sequence[_Graph] = ()  # of the values whose caches hold this value
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
         self._labels = labels
         self._hash_by = hash_by
         self._checkout = checkout
-        self.definitions: dict[Symbol, Any] = {}
+        self.definitions: dict[str, Any] = {}
         self.paths: list[str] = []
         self.secrets: dict[str, str] = {}
-        self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
-        self._handles: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
+        # References to the numbered objects of earlier values, by id, and those objects.
+        self._earlier_references: dict[int, list[Any]] = {}
+        self._earlier_objects: list[Any] = []
+        self._handles: dict[int, _Handle] = {}  # by id
 
     @property
     def modules(self) -> set[str]:
-        """The `Labels.modules` of the values so far."""
+        """The modules of the library functions and classes in the values so far."""
         return self._labels.modules
 
     def _note_module(self, name: str) -> None:
-        if self._context.holder is Holder.USER:  # the dependencies of libraries are not recorded
+        """Record that the user's data depends on a module. A library's dependencies are ignored."""
+        if self._context.holder is Holder.USER:
             self._labels.modules.add(name)
 
     def digest(self, value: Any) -> bytes:
@@ -306,147 +327,181 @@ class Description:
         Raises:
             TypeError: A part of the value cannot be hashed. The message says which.
         """
-        found = self.fingerprint(value)
-        if found.refusal:
-            raise TypeError(found.refusal)
-        return found.digest
+        fingerprint = self.fingerprint(value)
+        if fingerprint.refusal:
+            raise TypeError(fingerprint.refusal)
+        return fingerprint.digest
 
     def fingerprint_argument(self, value: Any) -> Fingerprint:
-        """Return the fingerprint of a call's argument, applying ``hash_by`` to built-in types too.
+        """Return the fingerprint of one argument of a call.
 
-        That must not happen in nested values, where built-in types make up the state of all
-        objects.
+        A ``hash_by`` rule for a built-in type, such as ``{dict: len}``, applies only here, to the
+        argument itself. Applied to nested values, it would hide the state of every object.
         """
-        if type(value) in self._hash_by and type(value) in _BUILT_IN:
-            identity = call_user_code(self._hash_by[type(value)], value)
-            digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
+        if type(value) in self._hash_by and type(value) in BUILT_IN_TYPES:
+            substitute = unshielded(self._hash_by[type(value)], value)
+            digest = digest_of(["identified", type(value).__name__, self.digest(substitute)])
             return Fingerprint(digest, digest)
-        if self._mutables is None:
-            self._mutables = []
-            self._firsts: dict[int, int] = {}  # by id, the first place of each in that list
+
+        self._is_for_arguments = True
         return self.fingerprint(value)
 
     def fingerprint(self, value: Any) -> Fingerprint:
-        """Return the hashes of a value, with and without its internal caches.
+        """Return two hashes of a value: one with its internal caches, and one without them.
 
         Raises:
             TypeError: A part other than a cache cannot be hashed.
         """
-        if type(value) in self._primitive_types and not (CONSTANTS and self.constant_for(value)):
-            is_long = length_hint(value) > columns.SLICE_CHARS
-            digest = columns.digest_of_text(value) if is_long else digest_of(value)
+        # A string or number needs no walk, unless it was declared with `constant`.
+        if type(value) in self._primitive_types and not (CONSTANTS and self.find_constant(value)):
+            is_long_text = length_hint(value) > columns.SLICE_CHARS
+            digest = columns.digest_of_text(value) if is_long_text else digest_of(value)
             return Fingerprint(digest, digest)
+
         try:
-            settled = self._settled(value)
-            found = self._with_caches(settled)
+            core_digest = self._hash_without_caches(value)
+            fingerprint = self._complete_fingerprint(core_digest)
         except TypeError:
             raise
         except Exception as error:  # raised by the value's own methods
             raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
+
+        # A later value, such as the next argument, may contain some of the same objects.
+        self._earlier_objects += self._graph.numbered
         for numbered in self._graph.numbered:
-            self._earlier[id(numbered)] = ["earlier", len(self._earlier)], numbered
-        return found
+            self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
+        return fingerprint
 
     # --- the walk -------------------------------------------------------------------------------
 
-    def _settled(self, value: Any) -> bytes:
+    def _hash_without_caches(self, value: Any) -> bytes:
         """Return the hash of a value without its internal caches.
 
-        A handle, such as a connection, is hashed by its class alone, since its state changes with
-        use. A handle is only recognized from its contents, so finding one requires a second walk.
+        A handle, such as a database connection, must be hashed by its class alone, since its state
+        changes with use. But a handle is only recognized after part of its state has been hashed.
+        So if the walk discovers a handle, its results are discarded, and the walk is repeated.
         """
-        definitions = dict(self.definitions)
-        paths = len(self.paths)
-        handles = len(self._handles)
+        definitions_before = dict(self.definitions)
+        path_count_before = len(self.paths)
+        handle_count_before = len(self._handles)
+
         digest = self._walk(value)
-        if len(self._handles) == handles:
+        if len(self._handles) == handle_count_before:
             return digest
-        self.definitions = definitions
-        del self.paths[paths:]
+
+        self.definitions = definitions_before
+        del self.paths[path_count_before:]
         return self._walk(value)
 
     def _walk(self, value: Any) -> bytes:
-        self._graph = graph = _Graph()
-        outer = self._context
-        described = [self.describe(value, MAX_DEPTH)]
-        try:
-            while graph.waiting:
-                graph.current, self._context = graph.waiting.popleft()
-                if id(self._context.possible_handle) not in self._handles:
-                    described.append(digest_of(self._tolerantly(graph.current, MAX_DEPTH)))
-        finally:
-            self._context = outer
-        return digest_of(described)
+        """Describe a value and then each object that was queued on the way, and hash it all."""
+        graph = _Graph()
+        self._graph = graph
+        outer_context = self._context
+        descriptions = [self.describe(value, MAX_DEPTH)]
 
-    def describe(self, value: Any, levels: int) -> Any:
-        """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
-        if CONSTANTS and id(value) in CONSTANTS and (constant := self.constant_for(value)):
-            return self._describe_constant(value, constant)
+        try:
+            while graph.queue:
+                graph.dequeued, self._context = graph.queue.popleft()
+                # The contents of a handle, such as a connection, are left out.
+                is_inside_handle = id(self._context.possible_handle) in self._handles
+                if not is_inside_handle:
+                    description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
+                    descriptions.append(digest_of(description))
+        finally:
+            self._context = outer_context
+
+        return digest_of(descriptions)
+
+    def describe(self, value: Any, max_depth: int) -> Any:
+        """Convert a value to nested lists of primitives, descending at most ``max_depth`` levels.
+
+        Raises:
+            TypeError: The value cannot be hashed.
+        """
+        if CONSTANTS and id(value) in CONSTANTS:
+            constant = self.find_constant(value)
+            if constant is not None:
+                return self._describe_constant(value, constant)
+
         kind: Any = type(value)
         if kind in PRIMITIVES:
             return value
-        if kind.__hash__ is None and self._context is _OUTSIDE:
+
+        is_mutable = kind.__hash__ is None
+        if is_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables.append(value)
-        if kind in SCALARS or (kind in _INLINE and _is_small(value)):
-            return self._tolerantly(value, levels)
+
+        # Describing a date or a short list again is quicker than remembering its description.
+        if kind in SCALARS or (kind in _INLINE_CONTAINERS and _is_small(value)):
+            return self._describe_or_skip(value, max_depth)
+        return self._describe_once(value, max_depth)
+
+    def _describe_once(self, value: Any, max_depth: int) -> list[Any]:
+        """Return a short description of an object, which is reused if the object occurs again."""
         graph = self._graph
-        address = id(value)
-        may_be_known = address in graph.known or self._earlier or self._enclosing
-        if may_be_known and (known := self._known(address)):
-            return known
-        if address in graph.open or levels <= 0:
-            return graph.number(value, self._context)
-        objects = graph.objects
-        cached = len(graph.cached)
-        graph.open.add(address)
+        value_id = id(value)
+        if value_id in graph.descriptions or self._earlier_references or self._enclosing_graphs:
+            previous = self._find_previous_description(value_id)
+            if previous is not None:
+                return previous
+
+        is_cycle = value_id in graph.in_progress
+        if is_cycle or max_depth <= 0:
+            return graph.enqueue(value, self._context)
+
+        object_index = graph.objects
+        cache_entry_count = len(graph.deferred_entries)
+        graph.in_progress.add(value_id)
         try:
-            described = self._tolerantly(value, levels)
+            description = self._describe_or_skip(value, max_depth)
         finally:
-            graph.open.discard(address)
-        if len(graph.cached) > cached:
-            graph.with_caches[address] = objects
-        if address not in graph.known:  # otherwise it has got a number meanwhile
-            graph.known[address] = ["value", digest_of(described)], value
-        return graph.known[address][0]
+            graph.in_progress.discard(value_id)
 
-    def _shared(self) -> list[tuple[int, int]]:
-        """Return the position of each repeated mutable object, with that of its first occurrence.
+        contains_caches = len(graph.deferred_entries) > cache_entry_count
+        if contains_caches:
+            graph.cache_owner_indexes[value_id] = object_index
 
-        Code can tell one list or array that it gets twice from two equal ones. Sharing within a
-        library's objects is ignored.
-        """
-        if self._mutables is None or not self._graph.mutables:
-            return []
-        start = len(self._mutables)
-        self._mutables += self._graph.mutables
-        firsts = list(map(self._firsts.setdefault, map(id, self._graph.mutables), count(start)))
-        if len(self._firsts) == len(self._mutables):
-            return []
-        return list(compress(enumerate(firsts, start), map(ne, firsts, count(start))))
+        # An object that was queued meanwhile is already represented by its number.
+        if value_id not in graph.descriptions:
+            graph.descriptions[value_id] = ["value", digest_of(description)]
+            graph.kept_alive.append(value)
+        return graph.descriptions[value_id]
 
-    def _known(self, address: int) -> Any:
-        """Return the description of an object that was met before, or None for a new object."""
+    def _find_previous_description(self, value_id: int) -> list[Any] | None:
+        """Return the description of an object that was visited before, or None for a new object."""
         graph = self._graph
-        if address in graph.with_caches:  # its hash is also that of a copy with other caches
-            graph.repeats.append((graph.objects, graph.with_caches[address]))
-        if found := graph.known.get(address) or self._earlier.get(address):
-            return found[0]
-        for depth, outer in enumerate(self._enclosing):
-            if found := outer.known.get(address):
-                return ["enclosing", depth, found[0]]
+        if value_id in graph.cache_owner_indexes:
+            # Descriptions omit internal caches, so this object looks like a copy of it whose caches
+            # differ. Recording the repeat tells the two apart.
+            first_index = graph.cache_owner_indexes[value_id]
+            graph.cache_owner_repeats.append((graph.objects, first_index))
+
+        if value_id in graph.descriptions:
+            return graph.descriptions[value_id]
+        if value_id in self._earlier_references:
+            return self._earlier_references[value_id]
+
+        for depth, enclosing in enumerate(self._enclosing_graphs):
+            if value_id in enclosing.descriptions:
+                return ["enclosing", depth, enclosing.descriptions[value_id]]
         return None
 
-    def _tolerantly(self, value: Any, levels: int) -> Any:
-        """Describe a value, or only its class if that fails and `_leaves_out` permits it."""
+    def _describe_or_skip(self, value: Any, max_depth: int) -> Any:
+        """Describe a value. If that fails and the error is tolerable, describe only its class."""
         try:
-            return self._describe_by_type(value, levels - 1)
-        except Exception as error:  # also from the value's own methods
+            return self._describe_by_type(value, max_depth - 1)
+        except Exception as error:  # the value's own methods may raise anything
             raise_wrapped_interrupt(error)
             if type(error) is TooLarge or not self._tolerate_error(error):
                 raise
-            if (owner := self._context.possible_handle) is not None:
-                self._handles.setdefault(id(owner), (error, owner))
+
+            # A library object with an unhashable part, such as a socket, is a handle to something
+            # outside the process. Remember to leave out the rest of its state, too.
+            handle = self._context.possible_handle
+            if handle is not None:
+                self._handles.setdefault(id(handle), _Handle(handle, error))
             return ["unseen", self.describe_any_class(type(value))]
 
     def _tolerate_error(self, error: Exception) -> bool:
@@ -456,170 +511,226 @@ class Description:
     def _note_volatile(self) -> None:
         """Tell a subclass that the value can change while it holds the same objects."""
 
-    def _describe_by_type(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, max_depth: int) -> Any:
+        """Describe a value by the first rule that applies to its type."""
         kind: type = type(value)
         if kind is tuple or kind is list:
-            return [kind.__name__, *self._describe_items(value, levels)]
+            return [kind.__name__, *self._describe_items(value, max_depth)]
         if kind is dict:
-            if self._context.holder is not Holder.USER and "__builtins__" in value:
-                raise TypeError("it holds all globals of a module")
-            return [
-                "dict",
-                self._describe_items(value, levels),
-                self._describe_items(value.values(), levels),
-            ]
+            return self._describe_dict(value, max_depth)
         if kind is set or kind is frozenset:
-            if len(value) >= MIN_ROWS and columns.are_sortable(value):
-                return [kind.__name__, self._describe_items(sorted(value), levels)]
-            members = (self._describe_items([member], levels) for member in self._in_order(value))
-            return [kind.__name__, *sorted(map(digest_of, members))]
-        if self._hash_by and (listed := self._find_hash_by_class(value)):
-            others = {other: how for other, how in self._hash_by.items() if other is not listed}
-            return self._identified(value, self._hash_by[listed](value), others)
+            return self._describe_set(value, max_depth)
+
+        # The user's ``hash_by`` option overrides all of the following rules.
+        hash_by_class = self._find_hash_by_class(value) if self._hash_by else None
+        if hash_by_class:
+            return self._describe_with_hash_by(value, hash_by_class)
+
         if kind is OrderedDict and not vars(value):
-            return [
-                "OrderedDict",
-                self._describe_items(value, levels),
-                self._describe_items(value.values(), levels),
-            ]
-        if kind in SCALARS:
-            return [kind.__name__, *self._describe_items(value.__reduce_ex__(4)[1], levels)]
-        if name := library_name(kind):
-            return self._describe_table(name, value, levels)
+            return self._describe_dict(value, max_depth)
+        if kind in SCALARS:  # a date, time or Decimal
+            constructor_arguments = value.__reduce_ex__(4)[1]
+            return [kind.__name__, *self._describe_items(constructor_arguments, max_depth)]
+
+        if table_type_name := library_name(kind):  # from numpy, pandas or the like
+            return self._describe_table(table_type_name, value, max_depth)
         if hasattr(kind, "__cache_key__"):
-            return self._identified(value, value.__cache_key__(), self._hash_by)
-        if shape := registered_shape(kind):
-            return self._identified(value, shape.components(value), {})
-        return self._describe_code(value, levels) or self._describe_object(value, levels)
+            return self._describe_substitute(value, value.__cache_key__(), self._hash_by)
+        if shape := registered_shape(kind):  # the user has registered how to serialize it
+            return self._describe_substitute(value, shape.components(value), hash_by={})
 
-    def _in_order(self, members: Collection[Any]) -> Collection[Any]:
-        """Sort the members of a set, so that they are numbered alike in every process.
+        return self._describe_code(value, max_depth) or self._describe_object(value, max_depth)
 
-        A set's own order follows addresses and the hash seed. Members are compared ever deeper, as
-        in the Weisfeiler-Leman test. A tie that remains can only cause a miss.
-        """
-        if PRIMITIVES.issuperset(map(type, members)):
-            return members
-        for levels in OUTLINE_DEPTHS:
-            outline = partial(self._outline, levels=levels)
-            if len(set(map(outline, members))) == len(members):
-                break
-        return sorted(members, key=outline)
+    # --- containers -----------------------------------------------------------------------------
 
-    def _outline(self, value: Any, levels: int) -> bytes:
-        kind: type = type(value)
-        if kind in PRIMITIVES or not levels:
-            return digest_of(value if kind in PRIMITIVES else [kind.__name__])
-        outlines = self._graph.outlines
-        if (id(value), levels) not in outlines:
-            parts = (self._outline(part, levels - 1) for part in _parts_of(value))
-            found = sorted(parts) if kind in (set, frozenset) else [*islice(parts, MAX_OUTLINED)]
-            outlines[id(value), levels] = digest_of([kind.__name__, found]), value
-        return outlines[id(value), levels][0]
+    def _describe_dict(self, mapping: dict[Any, Any], max_depth: int) -> list[Any]:
+        """Describe a dict or an OrderedDict by its keys and its values, in their order."""
+        kind = type(mapping)
+        is_in_library_object = self._context.holder is not Holder.USER
+        if is_in_library_object and kind is dict and "__builtins__" in mapping:
+            raise TypeError("it holds all globals of a module")
 
-    def _describe_items(self, items: Collection[Any], levels: int) -> list[Any]:
-        """Describe the items of a collection."""
+        keys = self._describe_items(mapping, max_depth)
+        values = self._describe_items(mapping.values(), max_depth)
+        return [kind.__name__, keys, values]
+
+    def _describe_set(self, members: Collection[Any], max_depth: int) -> list[Any]:
+        """Describe a set or frozenset in a way that does not depend on the order of its members."""
+        type_name = type(members).__name__
+        if len(members) >= MIN_ROWS and columns.are_sortable(members):
+            return [type_name, self._describe_items(sorted(members), max_depth)]
+
+        # Objects are numbered as they are visited, so the order of the visits must be stable, too.
+        ordered = self._graph.set_sorter.sort(members)
+        digests = [digest_of(self._describe_items([member], max_depth)) for member in ordered]
+        return [type_name, *sorted(digests)]
+
+    def _describe_items(self, items: Collection[Any], max_depth: int) -> list[Any]:
+        """Describe the items of a collection: one by one if they are few, otherwise in batches."""
         if not items:
             return []
         if len(items) >= MIN_ROWS:
-            return [["rows", *(self._batch(rows, levels) for rows in columns.batches(items))]]
-        if self._context is not _OUTSIDE:
-            items = self._with_texts_read(items)
-        leaves = () if CONSTANTS and has_constant(items) else self._primitive_types
-        return [item if type(item) in leaves else self.describe(item, levels) for item in items]
+            digests = [self._hash_batch(batch, max_depth) for batch in columns.batches(items)]
+            return [["rows", *digests]]
 
-    def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
+        if self._context is not _IN_USER_DATA:
+            items = self._process_library_strings(items)
+
+        # A primitive is its own description, unless it was declared with `constant`.
+        includes_constant = CONSTANTS and has_constant(items)
+        plain_types = () if includes_constant else self._primitive_types
+        return [
+            item if type(item) in plain_types else self.describe(item, max_depth) for item in items
+        ]
+
+    def _process_library_strings(self, items: Collection[Any]) -> Collection[Any]:
+        """Record the files and variables that a library's strings name. Return the items to hash.
+
+        Inside a decorator's object, UUIDs are removed from the strings instead, because decorators
+        often generate random names.
+        """
         if self._context.holder is Holder.LIBRARY:
-            self._note_references(texts_in(items))
-        elif self._context.holder is Holder.WRAPPER:  # a decorator often generates a random name
+            self._note_references(possible_references(items))
+        elif self._context.holder is Holder.WRAPPER:
             return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
     def _note_references(self, texts: Sequence[str]) -> None:
-        for text in filterfalse(self._graph.mere_texts.__contains__, texts):
-            if "$" in text and (variables := variables_in(text)):
-                self._graph.variables += [pair for pair in variables if pair[1] is not None]
+        """Record the environment variables (``"${RATE}"``) and data files that strings name."""
+        graph = self._graph
+        for text in filterfalse(graph.plain_strings.__contains__, texts):
+            variables = variables_in(text) if "$" in text else None
+            if variables:
+                graph.environment += [(name, val) for name, val in variables if val is not None]
                 self._note_volatile()
-            elif path := path_in(text):
+                continue
+
+            path = data_path_in(text)
+            if path:
                 self.paths.append(path)
             else:
-                self._graph.mere_texts.add(text)
+                graph.plain_strings.add(text)  # to avoid looking for such a file again
+
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it names more than {MAX_PATHS:,} files")
 
-    def _inner(self, hash_by: HashBy) -> Description:
+    # --- values that are hashed separately ------------------------------------------------------
+
+    def _create_child(self, hash_by: HashBy) -> Description:
         """Return a new `Description` for a nested value, which numbers its objects separately."""
-        inner = Description(self._labels, hash_by, self._checkout)
-        inner.includes_class_code = self.includes_class_code
-        inner.trusts_constants = self.trusts_constants
-        inner.scope = self.scope
-        return inner
+        child = Description(self._labels, hash_by, self._checkout)
+        child.includes_class_code = self.includes_class_code
+        child.trusts_constants = self.trusts_constants
+        child.scope = self.scope
+        return child
 
-    def _adopt(self, inner: Description) -> None:
-        self.definitions.update(inner.definitions)
-        self._adopt_findings(inner)
+    def _merge_child(self, child: Description) -> None:
+        self.definitions.update(child.definitions)
+        self._merge_findings(child)
 
-    def _adopt_findings(self, inner: Description | Constant) -> None:
-        self.paths += inner.paths
-        self.secrets |= inner.secrets
-        self.has_tensors |= inner.has_tensors
-        self.has_store |= inner.has_store
+    def _merge_findings(self, source: Description | Constant) -> None:
+        self.paths += source.paths
+        self.secrets |= source.secrets
+        self.has_tensors |= source.has_tensors
+        self.has_store |= source.has_store
 
-    def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
-        if (
-            type(value) is list
-            and len(value) < MIN_ROWS
-            and PRIMITIVES.issuperset(map(type, value))
-        ):
+    def _hash_separately(self, value: Any, hash_by: HashBy) -> bytes:
+        """Hash a nested value independently of the current walk, and without skipping any part."""
+        is_short_list = type(value) is list and len(value) < MIN_ROWS
+        if is_short_list and PRIMITIVES.issuperset(map(type, value)):
             return digest_of(value)
-        inner = self._inner(hash_by)
-        digest = inner.digest(value)
-        self._adopt(inner)
+
+        child = self._create_child(hash_by)
+        digest = child.digest(value)
+        self._merge_child(child)
         return digest
 
-    # --- constants --------------------------------------------------------------------------------
+    def _find_hash_by_class(self, value: Any) -> type | None:
+        """Return the most specific class in ``hash_by`` that the value is an instance of."""
+        matching = [kind for kind in self._hash_by if isinstance(value, kind)]
+        return max(matching, key=lambda kind: len(kind.__mro__), default=None)
 
-    def constant_for(self, value: Any) -> Constant | None:
-        """Return what is known of a declared value, or None if the value must be read."""
+    def _describe_with_hash_by(self, value: Any, kind: type) -> list[Any]:
+        """Describe a value by the result of the ``hash_by`` function for the class ``kind``."""
+        # The result may be of that class again, so the same rule must not be applied to it.
+        other_rules = {other: rule for other, rule in self._hash_by.items() if other is not kind}
+        substitute = self._hash_by[kind](value)
+        return self._describe_substitute(value, substitute, other_rules)
+
+    def _describe_substitute(self, value: Any, substitute: Any, hash_by: HashBy) -> list[Any]:
+        """Describe an object by its class and a substitute value, such as its ``__cache_key__``."""
+        self._note_volatile()
+        class_description = self.describe_any_class(value.__class__)
+        return ["identified", class_description, self._hash_separately(substitute, hash_by)]
+
+    # --- constants ------------------------------------------------------------------------------
+
+    def find_constant(self, value: Any) -> Constant | None:
+        """Return what `tiercluster.constant` has recorded about a value, if that may be used.
+
+        None means that the value has to be hashed like any other.
+        """
         constant = CONSTANTS.get(id(value))
         if constant is None or not self.trusts_constants:
             return None
-        if self._hash_by and _has_rule(self._hash_by, constant.kinds):
-            return None  # the rule may know more than the value holds, such as a version
-        if any(definition() is None for _, definition in constant.definitions):
+
+        # A ``hash_by`` function may know more than the value holds, such as a version.
+        if self._hash_by and _may_apply_to_any(self._hash_by, constant.kinds):
+            return None
+
+        # The record is useless if a function or class in it has been garbage collected.
+        if any(weak_reference() is None for _, weak_reference in constant.definitions):
             return None
         return constant
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
+        """Describe a value by the hash that `tiercluster.constant` has computed for it.
+
+        The environment variables, files and code that the value refers to may have changed since
+        then, so they are recorded as if the value had been walked.
+        """
         self._graph.mutables.append(value)
-        self._graph.variables += [(name, os.environ.get(name)) for name in constant.variables]
+        self._graph.environment += [(name, os.environ.get(name)) for name in constant.variables]
         self.modules.update(constant.modules)
-        self._adopt_findings(constant)
+        self._merge_findings(constant)
+
         labels = []
-        for name, reference in constant.definitions:
-            if isinstance(definition := reference(), type):
-                note_copy(definition)
+        for name, weak_reference in constant.definitions:
+            definition = weak_reference()
+            if isinstance(definition, type):
+                note_copy(definition)  # the result may contain instances of this class
             labels.append(self._add_definition(definition, name))
         return ["declared", constant.digest, labels]
 
     # --- many values at once --------------------------------------------------------------------
 
-    def _batch(self, rows: Column, levels: int) -> bytes:
-        """Hash a slice of a long collection, reusing the hash of plain rows seen before."""
+    def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
+        """Hash one batch of the items of a long collection.
 
-        def compute(description: Description) -> bytes:
-            nesting = _Nesting(columns.MAX_CELLS * len(rows))
-            return digest_of(description._column(rows, levels, nesting))
+        The hash of a full batch of JSON-like rows is memoized, because recognizing such rows by
+        their serialized bytes is much quicker than describing them.
+        """
 
-        is_large = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
-        if not is_large or self._context is not _OUTSIDE or levels <= columns.MAX_PLAIN_DEPTH:
-            return compute(self)
-        containers = columns.plain_containers(rows)
+        def compute_digest(description: Description) -> bytes:
+            nesting = Nesting(max_cells=columns.MAX_CELLS * len(rows))
+            return digest_of(description._describe_column(rows, max_depth, nesting))
+
+        is_worth_memoizing = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
+        can_memoize = self._context is _IN_USER_DATA and max_depth > columns.MAX_PLAIN_DEPTH
+        if not (is_worth_memoizing and can_memoize):
+            return compute_digest(self)
+
+        containers = columns.containers_in_plain_rows(rows)
         if containers is None or not self._accept_plain_rows(rows, containers):
-            return compute(self)
-        inner = self._inner({})
-        inner._graph = _Graph()
-        return remembered(lambda: [b"rows", columns.plain_memory(rows)], partial(compute, inner))
+            return compute_digest(self)
+
+        # A memoized hash must not depend on what this walk has visited so far.
+        child = self._create_child(hash_by={})
+        child._graph = _Graph()
+        return remembered(
+            lambda: [b"rows", columns.plain_memory(rows)],
+            lambda: compute_digest(child),
+        )
 
     def _accept_plain_rows(self, rows: Column, containers: Column) -> bool:
         """Return whether rows of built-in containers and primitives may be hashed in bulk.
@@ -630,658 +741,735 @@ class Description:
         self._graph.mutables += containers
         return True
 
-    def _column(self, items: Column, levels: int, nesting: _Nesting) -> list[Any]:
+    def _describe_column(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
+        """Describe a list of values in bulk where possible, and otherwise one by one."""
         if len(items) < MIN_ROWS:
-            return ["few", *self._describe_items(items, levels)]
+            return ["few", *self._describe_items(items, max_depth)]
+
         kinds = set(map(type, items))
         if kinds <= PRIMITIVES:
-            leaves = list(self._with_texts_read(items)) if str in kinds else items
-            return ["leaves", self._digest_of_leaves(leaves, kinds)]
+            if str in kinds:
+                items = list(self._process_library_strings(items))
+            return ["leaves", self._digest_of_leaves(items, kinds)]
+
         if len(kinds) == 1:
-            if described := self._group(items, levels, nesting):
-                return described
+            description = self._describe_group(items, max_depth, nesting)
+            if description is not None:
+                return description
         elif len(kinds) <= columns.MAX_KINDS:
-            codes, groups = columns.by_kind(items)
-            return ["kinds", codes, *(self._column(group, levels, nesting) for group in groups)]
-        return ["each", *(self.describe(item, levels) for item in self._with_texts_read(items))]
+            # Mixed types are split into one column for each type.
+            group_numbers, groups = columns.group_by_type(items)
+            descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
+            return ["kinds", group_numbers, *descriptions]
 
-    def _digest_of_leaves(self, leaves: Column, kinds: set[type]) -> bytes:
-        return columns.digest_of_leaves(leaves, kinds)
+        descriptions = [
+            self.describe(item, max_depth) for item in self._process_library_strings(items)
+        ]
+        return ["each", *descriptions]
 
-    def _group(self, group: Column, levels: int, nesting: _Nesting) -> list[Any] | None:
-        """Describe many values of one class for hashing, a field at a time across all of them.
+    def _digest_of_leaves(self, primitives: Column, kinds: set[type]) -> bytes:
+        return columns.digest_of_primitives(primitives, kinds)
 
+    def _describe_group(self, group: Column, max_depth: int, nesting: Nesting) -> list[Any] | None:
+        """Describe many values of one class by splitting them into columns.
+
+        For example, many dicts become one column of all their keys and one of all their values.
         Return None if the values must be described one by one instead.
         """
+        if max_depth <= 0 or nesting.may_be_cyclic(group) or self._needs_special_rule(group):
+            return None
+
         kind: Any = type(group[0])
-        outer = self._context
-        if levels <= 0 or nesting.may_recur(group) or _is_disguised(kind):
+        are_records = is_record(kind)  # instances of a plain data class
+        split = self._split_records if are_records else columns.split_into_columns
+        group_columns = split(group, nesting.max_cells_for(group))
+        if group_columns is None:
             return None
-        if CONSTANTS and self.trusts_constants and has_constant(group):
-            return None
-        if kind not in _BUILT_IN and self._find_hash_by_class(group[0]):
-            return None
-        if kind is dict and outer is not _OUTSIDE and _has_any(group, "__builtins__"):
-            return None
-        if are_records := is_record(kind):
-            found = self._columns_of_records(group, nesting.most_cells_of(group))
-        else:
-            found = columns.columns_of(group, nesting.most_cells_of(group))
-        if found is None:
-            return None
+
         self._note_group(group)
         self._note_module(package_of(kind))
-        name = self._class(kind) if are_records else library_name(kind) or kind.__name__
-        within = nesting._replace(groups=(*nesting.groups, group))
-        self._context = self._context_in(group[0]) if are_records else outer
+        outer_context = self._context
+        if are_records:
+            description = ["group", self._describe_class(kind)]
+            self._context = self._context_inside(group[0])
+        else:
+            description = ["group", library_name(kind) or kind.__name__]
+
+        inner_nesting = nesting.enter(group)
         try:
-            return ["group", name, *(self._column(column, levels - 1, within) for column in found)]
+            for column in group_columns:
+                description.append(self._describe_column(column, max_depth - 1, inner_nesting))
         finally:
-            self._context = outer
+            self._context = outer_context
+        return description
 
-    def _columns_of_records(self, records: Column, most_cells: int) -> list[Column] | None:
+    def _needs_special_rule(self, group: Column) -> bool:
+        """Return whether a rule for single values applies to any of these values of one class."""
+        kind: type = type(group[0])
+        if spoofs_class(kind):
+            return True
+        if CONSTANTS and self.trusts_constants and has_constant(group):
+            return True
+        if kind not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
+            return True
+
+        # A module's globals inside a library object must be refused; see `_describe_dict`.
+        is_library_dict = kind is dict and self._context is not _IN_USER_DATA
+        return is_library_dict and _any_has_key(group, "__builtins__")
+
+    def _split_records(self, records: Column, max_cells: int) -> list[Column] | None:
+        """Split instances of a plain data class into columns of attribute names and values.
+
+        Return None if the instances must be described one by one, as they must if a column would be
+        longer than ``max_cells``.
+        """
         kind: type = type(records[0])
-        if kind.__dictoffset__ and _has_any(map(vars, records), ALIAS):
+        has_type_arguments = kind.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
+        if has_type_arguments:  # as instances of ``Box[int]`` have
             return None
-        if issubclass(kind, dict | tuple) and sum(map(len, records)) > most_cells:
+        if issubclass(kind, dict | tuple) and sum(map(len, records)) > max_cells:
             return None
-        try:
-            self._class(kind)
-            held, rests = states_of(records)
-        except Exception:  # noqa: BLE001 - one by one, the others can still be seen
-            return None
-        found = columns.columns_of(held, most_cells)
-        if found is None or roles(kind, tuple(dict.fromkeys(found[1]))):
-            return None
-        if is_compared_by_identity(kind) and not (all(held) and self._number_all(records)):
-            return None
-        return [*found, rests]
 
-    def _number_all(self, records: Column) -> bool:
-        """Give each record a reference number. Return False if any was met before."""
+        try:
+            self._describe_class(kind)
+            attribute_dicts, extras = states_of_records(records)
+        except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
+            return None
+
+        attribute_columns = columns.split_into_columns(attribute_dicts, max_cells)
+        if attribute_columns is None:
+            return None
+        _, names, _ = attribute_columns
+        has_internal_caches = bool(cache_roles(kind, tuple(dict.fromkeys(names))))
+        if has_internal_caches:
+            return None
+
+        # Such objects need reference numbers. One without attributes may be a sentinel.
+        needs_numbers = is_compared_by_identity(kind)
+        if needs_numbers and not (all(attribute_dicts) and self._assign_numbers(records)):
+            return None
+        return [*attribute_columns, extras]
+
+    def _assign_numbers(self, records: Column) -> bool:
+        """Give each record a reference number. Return False instead if any was visited before."""
         graph = self._graph
-        addresses = set(map(id, records))
-        known = graph.known, self._earlier, *(outer.known for outer in self._enclosing)
-        if len(addresses) < len(records) or any(table.keys() & addresses for table in known):
+        ids = set(map(id, records))
+        has_duplicates = len(ids) < len(records)
+        if has_duplicates:
             return False
-        for number, record in enumerate(records, len(graph.numbered)):
-            graph.known[id(record)] = ["number", number], record
+
+        visited_tables = [graph.descriptions, self._earlier_references]
+        visited_tables += [enclosing.descriptions for enclosing in self._enclosing_graphs]
+        if any(visited.keys() & ids for visited in visited_tables):
+            return False
+
+        for number, record in enumerate(records, start=len(graph.numbered)):
+            graph.descriptions[id(record)] = ["number", number]
         graph.numbered += records
         return True
 
     def _note_group(self, group: Column) -> None:
-        """Record values that are described column by column, and so do not pass through `of`."""
-        if type(group[0]).__hash__ is None and self._context is _OUTSIDE:
+        """Record values that are described in bulk, and so do not pass through `describe`."""
+        are_mutable = type(group[0]).__hash__ is None
+        if are_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables += group
 
-    # --- caches ---------------------------------------------------------------------------------
+    # --- the internal caches of objects ---------------------------------------------------------
 
-    def _without_caches(self, value: Any, held: dict[str, Any]) -> dict[str, Any]:
-        """Return an object's attributes without its caches, which are queued for `_with_caches`."""
+    def _remove_caches(self, value: Any, attrs: dict[str, Any]) -> dict[str, Any]:
+        """Return an object's attributes without its internal caches, which are hashed later."""
         kind: type = type(value)
         self._graph.objects += 1
-        if not (special := roles(kind, tuple(held))):
-            return held
-        state = dict(held)
-        for name, guess in special.items():
-            role = _role_with(kind, name, guess, held[name])
-            if role is Role.SCRATCH:
-                del state[name]
+        guessed_roles = cache_roles(kind, tuple(attrs))
+        if not guessed_roles:
+            return attrs
+
+        remaining = dict(attrs)
+        for name, guessed_role in guessed_roles.items():
+            role = refine_role(kind, name, guessed_role, attrs[name])
+            if role is Role.SCRATCH:  # never affects a result, so it is not hashed at all
+                del remaining[name]
             elif role is not Role.STATE and not self._keeps_caches_inline():
-                self._defer_cache(name, role, state.pop(name))
-        return state
+                self._defer_cache(name, role, remaining.pop(name))
+        return remaining
 
     def _keeps_caches_inline(self) -> bool:
+        """Return whether to hash an object's internal caches like its other attributes."""
         return self._context.holder is Holder.WRAPPER
 
     def _defer_cache(self, name: str, role: Role, value: Any) -> None:
-        graph = self._graph
-        if role is Role.MEMO and type(value) in _MEMOS:
-            items = [((key,), item) for key, item in list(value.items())]
+        """Queue the entries of the cache in the attribute ``name``, to be hashed after the walk."""
+        entries: list[tuple[tuple[Any, ...], Any]]
+        if role is Role.MEMO and type(value) in _DICT_TYPES:
+            entries = [((key,), item) for key, item in list(value.items())]
+        elif value is None and role is not Role.PROPERTY:
+            entries = []  # None means "not loaded yet", except as the result of a cached property
         else:
-            items = [((), value)] if value is not None or role is Role.PROPERTY else []
-        for key, item in items:
-            graph.cached.append(_Cached((graph.objects, name, key), role, item, self._context))
+            entries = [((), value)]
 
-    def _with_caches(self, settled: bytes) -> Fingerprint:
-        """Complete a fingerprint with the cache entries that no cached function has filled in."""
         graph = self._graph
-        entries: dict[bytes, Entry] = {}
-        counted: list[Any] = []
-        refusal = ""
-        for cached in graph.cached:
-            inner = self._inner(self._hash_by)
-            key, found = inner._in_cache(cached, [graph, *self._enclosing])
-            place = digest_of([settled, *cached.place[:2], key])
-            entries[place] = Entry(cached.place[1], cached.role, found.core_digest)
-            entries.update(found.entries)
-            if not (fill := fill_of(place, entries[place])):
-                counted.append([place, found.digest])
-                refusal = refusal or found.refusal
-                self._adopt(inner)
-            elif fill.placeholder:
-                counted.append([place, fill.placeholder])
-        offsets = [position.offset for position in graph.positions]
-        caches = counted and [counted, graph.repeats]
-        extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
-        extras += graph.layouts
-        digest = digest_of([settled, extras]) if any(extras) else settled
+        for key, item in entries:
+            entry = _DeferredEntry(graph.objects, name, key, role, item, self._context)
+            graph.deferred_entries.append(entry)
+
+    def _complete_fingerprint(self, core_digest: bytes) -> Fingerprint:
+        """Build the fingerprint of the walked value, by adding its internal caches to its hash.
+
+        Cache entries that a cached function has filled in are left out. Otherwise, calling the
+        function would change the key of its own argument.
+        """
+        graph = self._graph
+        cache_entries: dict[bytes, CacheEntry] = {}
+        included_entries: list[list[bytes]] = []
+        refusal = None
+
+        for deferred in graph.deferred_entries:
+            child = self._create_child(self._hash_by)
+            key_digest, inner = child._hash_cache_entry(deferred, [graph, *self._enclosing_graphs])
+            entry_id = digest_of(
+                [core_digest, deferred.object_index, deferred.attribute, key_digest]
+            )
+            cache_entries[entry_id] = CacheEntry(
+                deferred.attribute, deferred.role, inner.core_digest
+            )
+            cache_entries.update(inner.entries)
+
+            fill = find_fill(entry_id, cache_entries[entry_id])
+            if fill is None:  # the program may have assigned this entry
+                included_entries.append([entry_id, inner.digest])
+                refusal = refusal or inner.refusal
+                self._merge_child(child)
+            elif fill.replaced_digest:  # hash what was there before the cached function ran
+                included_entries.append([entry_id, fill.replaced_digest])
+
         return Fingerprint(
-            digest,
-            settled,
-            entries,
-            graph.positions,
-            refusal,
-            self.secrets,
-            objects=graph.users_objects,
+            digest=self._add_details(core_digest, included_entries),
+            core_digest=core_digest,
+            entries=cache_entries,
+            positions=graph.stream_positions,
+            refusal=refusal,
+            secrets=self.secrets,
+            objects=graph.user_objects,
             kinds=set(map(type, graph.numbered)),
         )
 
-    def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
+    def _add_details(self, core_digest: bytes, cache_entries: list[list[bytes]]) -> bytes:
+        """Extend the hash of the walked value with the details that it leaves out.
+
+        These details belong in a key, but they may change even if nothing mutates the value.
+        """
+        graph = self._graph
+        caches = [cache_entries, graph.cache_owner_repeats] if cache_entries else []
+        stream_offsets = [position.offset for position in graph.stream_positions]
+        details = [
+            caches,
+            self._find_shared_objects(),
+            graph.environment,
+            stream_offsets,
+            *graph.unsorted_matrix_digests,
+        ]
+        if not any(details):
+            return core_digest
+        return digest_of([core_digest, details])
+
+    def _find_shared_objects(self) -> list[tuple[int, int]]:
+        """Return where the walked argument repeats a mutable object; see `_SharingTracker`."""
+        if not (self._is_for_arguments and self._graph.mutables):
+            return []
+        if self._sharing is None:
+            self._sharing = _SharingTracker()
+        return self._sharing.add(self._graph.mutables)
+
+    def _hash_cache_entry(
+        self, entry: _DeferredEntry, enclosing_graphs: Sequence[_Graph]
+    ) -> tuple[bytes, Fingerprint]:
         """Return the hash of a cache entry's key, and the fingerprint of its value.
 
-        Each entry is described separately, so that its hash does not depend on the other entries.
+        An unhashable entry does not raise an error, because it may yet be left out of the key. The
+        fingerprint carries the error message instead.
         """
-        self._enclosing = enclosing
-        self._context = cached.context
-        key = b""
+        self._enclosing_graphs = enclosing_graphs
+        self._context = entry.context
+
+        key_digest = b""
         try:
-            key = self.digest(cached.place[2])
-            return key, self.fingerprint(cached.value)
+            key_digest = self.digest(entry.key)
+            return key_digest, self.fingerprint(entry.value)
         except TypeError as error:
-            return key, Fingerprint(b"", b"", refusal=str(error))
+            return key_digest, Fingerprint(digest=b"", core_digest=b"", refusal=str(error))
 
-    # --- the exact rules ------------------------------------------------------------------------
+    # --- arrays and tables ----------------------------------------------------------------------
 
-    def _find_hash_by_class(self, value: Any) -> type | None:
-        """Return the most specific class in ``hash_by`` that the value is an instance of."""
-        listed = [kind for kind in self._hash_by if isinstance(value, kind)]
-        return max(listed, key=lambda kind: len(kind.__mro__), default=None)
+    def _describe_table(self, type_name: str, value: Any, max_depth: int) -> Any:
+        """Describe an array, tensor or data frame by the components that it is serialized as.
 
-    def _identified(self, value: Any, identity: Any, hash_by: HashBy) -> list[Any]:
-        """Describe an object by the substitute value that its class or ``hash_by`` supplies."""
-        self._note_volatile()
-        return [
-            "identified",
-            self.describe_any_class(value.__class__),
-            self._exactly(identity, hash_by),
-        ]
-
-    def _describe_table(self, name: str, value: Any, levels: int) -> Any:
-        """Describe an array or table by its serialized components, or else as a general object."""
-        self._note_module(name)
-        if name.startswith("torch.") and hasattr(value, "requires_grad"):
+        ``type_name`` names its class, as in "numpy.ndarray".
+        """
+        self._note_module(type_name)
+        is_from_torch = type_name.startswith("torch.")
+        if is_from_torch and hasattr(value, "requires_grad"):
             self.has_tensors = True
-        if name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
-            cells = columns.digest_of_cells(value, partial(self._exactly, hash_by={}))
-            return [name, value.shape, value.flags.fnc, cells]
+
+        if type_name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
+            hash_elements = partial(self._hash_separately, hash_by={})
+            digest = columns.digest_of_object_array(value, hash_elements)
+            return [type_name, value.shape, value.flags.fnc, digest]
+
         kind: type = type(value)
         shape = library_shape(kind)
         split = shape.key or shape.components
         try:
             components = list(split(value))
-        except TypeError:  # such as a frame with an attribute
-            if name.startswith("torch."):  # its pickle lacks the same, such as the graph
+        except TypeError:  # for example, a data frame with a custom attribute
+            if is_from_torch:  # its pickle would miss the same data, such as the autograd graph
                 raise
-            return self._describe_object(value, levels)
-        digest = self._exactly(components, {})
-        if not name.startswith("scipy."):
-            return [name, digest]
-        self._graph.layouts.append(digest)
-        ordered = remembered(
-            lambda: [name.encode(), digest],
-            lambda: self._exactly(list(split(with_sorted_indices(value))), {}),
-        )
-        return [name, ordered]
+            return self._describe_object(value, max_depth)
 
-    def _describe_code(self, value: Any, levels: int) -> list[Any] | None:
-        """Describe a function, class or module; None for anything else."""
-        kind: Any = type(value)  # `isinstance` would ask a proxy
+        digest = self._hash_separately(components, hash_by={})
+        if type_name.startswith("scipy."):
+            return self._describe_sparse_matrix(type_name, value, split, unsorted_digest=digest)
+        return [type_name, digest]
+
+    def _describe_sparse_matrix(
+        self,
+        type_name: str,
+        matrix: Any,
+        split: Callable[[Any], Iterable[Any]],
+        unsorted_digest: bytes,
+    ) -> list[Any]:
+        """Describe a sparse matrix as if its indices were sorted.
+
+        SciPy sorts the indices in place during many read-only operations, which must not look like
+        a mutation. The hash of the matrix as it is, ``unsorted_digest``, still goes into the key.
+        """
+        self._graph.unsorted_matrix_digests.append(unsorted_digest)
+
+        def hash_sorted_matrix() -> bytes:
+            components = list(split(with_sorted_indices(matrix)))
+            return self._hash_separately(components, hash_by={})
+
+        digest = remembered(lambda: [type_name.encode(), unsorted_digest], hash_sorted_matrix)
+        return [type_name, digest]
+
+    # --- functions, classes and modules ---------------------------------------------------------
+
+    def _describe_code(self, value: Any, max_depth: int) -> list[Any] | None:
+        """Describe a class, module, code object or function. Return None for any other value."""
+        kind: Any = type(value)  # `isinstance` would make a lazy proxy load its target
         if issubclass(kind, type):
-            return ["class", *self._class(value)]
+            return ["class", *self._describe_class(value)]
         if issubclass(kind, ModuleType):
-            self._note_module(module := module_name(globals_in(value)))
-            symbol = Symbol(SymbolKind.MODULE, module)
-            if is_user_code(value):
-                return ["module", self._add_definition(value, symbol)]
-            return ["module", str(symbol)]
+            return self._describe_module(value)
         if kind is CodeType:
             return ["code", analyze(value).digest]
-        if not callable(value) or _is_disguised(kind):
-            return None
-        if issubclass(kind, StandsFor):
-            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
-            return [
-                "cached",
-                self._add_definition(value, Symbol(SymbolKind.DECORATOR_OPTIONS, name)),
-            ]
-        if kind in _DESCRIPTORS:
-            return ["method", self._class(value.__objclass__), value.__name__]
-        if imported := _imported_name(unpatched(value)):
-            self._note_module(imported)
-            return ["imported", imported]
-        if kind is FunctionType:
-            if self._context.possible_handle is not None and _is_callback(value):
-                raise TypeError(f"it holds the callback {value.__qualname__}")
-            return ["function", self._add_definition(value, _function_name(value))]
-        if kind not in (MethodType, partial) and (wrapped := _wrapped_by_library(value)):
-            return self._wrapper(value, wrapped, levels)
+        if callable(value) and not spoofs_class(kind):
+            return self._describe_callable(value, max_depth)
         return None
 
-    def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
-        """Describe the object of a library's decorator by the wrapped function and the options.
+    def _describe_module(self, module: ModuleType) -> list[Any]:
+        name = module_name(globals_in(module))
+        self._note_module(name)
+        if is_user_code(module):
+            return ["module", self._add_definition(module, f"module {name}")]
+        return ["module", f"module {name}"]
 
-        Private attributes that its class changes later are left out as caches or compiled code.
+    def _describe_callable(self, value: Any, max_depth: int) -> list[Any] | None:
+        """Describe a function by its name. Return None for other callables, such as partials."""
+        kind: Any = type(value)
+        if issubclass(kind, StandsFor):  # another cached function
+            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
+            return ["cached", self._add_definition(value, f"the options of {name}")]
+        if kind in _METHOD_DESCRIPTORS:  # such as `str.upper`
+            return ["method", self._describe_class(value.__objclass__), value.__name__]
+
+        exported_name = callables.exported_name(unpatched(value))
+        if exported_name:  # a library's function, such as `numpy.mean`
+            self._note_module(exported_name)
+            return ["imported", exported_name]
+
+        if kind is FunctionType:
+            # Such a closure may lead to a whole application, as from a web request.
+            if self._context.possible_handle is not None and callables.is_library_closure(value):
+                raise TypeError(f"it holds the callback {value.__qualname__}")
+            return ["function", self._add_definition(value, callables.function_name(value))]
+
+        if kind in (MethodType, partial):
+            return None
+        wrapped = callables.find_wrapped_function(value)
+        return self._describe_wrapper(value, wrapped, max_depth) if wrapped else None
+
+    def _describe_wrapper(self, wrapper: Any, wrapped: Any, max_depth: int) -> list[Any]:
+        """Describe the object that a library's decorator, such as `numpy.vectorize`, returns.
+
+        The description consists of the wrapped function and the decorator's options.
         """
-        kind: type = type(value)
+        kind: type = type(wrapper)
         self._note_module(package_of(kind))
         if kind is LRU_CACHE_WRAPPER:
-            name = str(getattr(value, "__name__", "a function"))
-            self._add_definition(value, Symbol(SymbolKind.MEMOIZED_HELPER, name))
-        inside = self._describe_items(
-            (wrapped, peek_attribute(value, "_self_wrapper")), levels
-        )  # of wrapt
-        state = _wrapper_state(value)
-        held = {
+            function_name = getattr(wrapper, "__name__", "a function")
+            self._add_definition(wrapper, f"the memo of {function_name}")
+
+        wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None for other libraries
+        functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
+
+        # A private attribute that changes after construction is a cache or compiled code.
+        state = callables.wrapper_state(wrapper)
+        options = {
             name: option
-            for name, option in state.held.items()
+            for name, option in state.attrs.items()
             if not (name.startswith("_") and is_written(kind, name))
         }
-        options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
-        return ["wrapper", kind.__name__, inside, options]
+        state = state._replace(attrs=options)
+        described_options = self._describe_state(
+            wrapper, state, _Context(Holder.WRAPPER), max_depth
+        )
+        return ["wrapper", kind.__name__, functions, described_options]
 
-    def _add_definition(self, definition: Any, name: Symbol) -> str:
+    def _add_definition(self, definition: Any, name: str) -> str:
+        """Record a function, class or module whose code must be hashed, and return its label."""
         label = self._labels.label_for(definition, name)
         self.definitions[label] = definition
         return self._labels.text_to_hash(label)
 
-    def _class(self, kind: type) -> list[Any]:
-        classes = self._graph.classes
-        if id(kind) not in classes:
-            classes[id(kind)] = [*self._class_identity(kind), *self.describe_any_class(kind)], kind
-        return classes[id(kind)][0]
+    def _describe_class(self, kind: type) -> list[Any]:
+        """Describe a class. Raise TypeError if neither its name nor its code can identify it."""
+        graph = self._graph
+        if id(kind) not in graph.class_descriptions:
+            description = [*self._class_identity(kind), *self.describe_any_class(kind)]
+            graph.class_descriptions[id(kind)] = description
+            graph.kept_alive.append(kind)
+        return graph.class_descriptions[id(kind)]
 
     def _class_identity(self, kind: type) -> Sequence[str | None]:
+        """Return the names by which a class can be looked up in any process.
+
+        A class that has none, such as a local class, is accepted only if its code will be hashed.
+        """
         try:
-            return class_identity(kind, self.includes_class_code)
-        except TypeError:  # it has no name to be found by, so only its code can tell it from others
+            return class_identity(kind, may_be_replaced=self.includes_class_code)
+        except TypeError:
             if self.includes_class_code and is_user_code(kind):
                 return []
             raise
 
     def describe_any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
-        if is_module(kind):
+        if is_torch_module(kind):
             self.has_tensors = True
-        # Not ``__qualname__``, which the copy in a worker has lost.
-        name = Symbol(SymbolKind.CLASS, f"{module_of(kind)}.{kind.__name__}")
+
+        # The pickled copy of a class in a worker process has lost its ``__qualname__``.
+        name = f"class {module_of(kind)}.{kind.__name__}"
         if is_user_code(kind):
-            note_copy(kind)  # the result may contain any class that the call reaches
+            note_copy(kind)  # the result may contain instances of this class
             return [self._add_definition(kind, name)]
-        may_be_made = is_dataclass(kind) or module_of(kind) in ("abc", "types")
-        if may_be_made and class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind:
-            return [
-                self._add_definition(kind, name)
-            ]  # the standard library has made it for the user
+        if _is_generated_for_user(kind):
+            return [self._add_definition(kind, name)]
+
         self._note_module(package_of(kind))
-        return [str(name), kind.__qualname__]
+        return [name, kind.__qualname__]
 
-    def _describe_object(self, value: Any, levels: int) -> Any:
+    # --- other objects --------------------------------------------------------------------------
+
+    def _describe_object(self, value: Any, max_depth: int) -> Any:
+        """Describe an object that is neither a built-in container, nor a table, nor code."""
         kind: Any = type(value)
-        if (
-            module_of(kind) in (*TYPING_MODULES, "types")
-            and (structure := type_structure(value)) is not value
-        ):
-            return ["hint", self.describe(structure, levels)]
-        # Flask's ``current_user`` looks alike for all users.
-        if _is_disguised(kind) or value.__class__ is not kind:
+        if module_of(kind) in _TYPE_HINT_MODULES:
+            structure = type_structure(value)
+            if structure is not value:
+                return ["hint", self.describe(structure, max_depth)]
+
+        # A proxy such as Flask's ``current_user`` would have the same hash for all users.
+        if spoofs_class(kind) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
+
+        # joblib passes arrays to its workers as memory maps, which must hash like the arrays.
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
-            array = value.view(type(value).__base__)  # joblib passes arrays as such maps
-            return self._describe_by_type(array, levels)
-        if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
-            return ["row", kind.__name__, self.describe(value._asdict(), levels)]
+            return self._describe_by_type(value.view(kind.__base__), max_depth)
+
+        # `DataFrame.itertuples` creates a new named tuple class at each call.
+        if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):
+            return ["row", kind.__name__, self.describe(value._asdict(), max_depth)]
+
         if isinstance(value, PurePath):
-            return self._path(value, levels)
-        if (parts := _known_parts(value)) is not None:
-            return ["object", self._class(kind), *self._describe_items(parts, levels)]
-        return self._any_object(value, levels)
+            return self._describe_path(value, max_depth)
 
-    def _path(self, path: PurePath, levels: int) -> list[Any]:
-        name = str(path)
+        parts = _identifying_parts(value)
+        if parts is not None:
+            return ["object", self._describe_class(kind), *self._describe_items(parts, max_depth)]
+        return self._describe_instance(value, max_depth)
+
+    def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
+        """Describe a pathlib path alike on all machines, and record the file that it names."""
+        text = str(path)
         if isinstance(path, Path):
-            name = slashed(name)
-            self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
-            name = portable_path(name, self._checkout)
-        # pathlib's own slots are caches.
-        added = {name: value for name, value in attributes(path).items() if not hasattr(Path, name)}
-        parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
-        if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
-            added["parts"] = segments  # Python 3.11 prints some different paths alike
-        is_standard = package_of(type(path)) == "pathlib"  # its module differs among Pythons
-        own_name = type(path).__name__
-        kind = POSIX_NAMES.get(own_name, own_name) if is_standard else self._class(type(path))
-        return ["path", kind, name, self.describe(added, levels)]
+            text = slashed(text)
+            is_held_by_library = self._context.holder is Holder.LIBRARY
+            self.paths.append(DataPath(text) if is_held_by_library else text)
+            text = portable_path(text, self._checkout)
 
-    # --- the general rule -----------------------------------------------------------------------
+        extra_attributes = _extra_path_attributes(path)
 
-    def _any_object(self, value: Any, levels: int) -> Any:
+        kind = type(path)
+        class_description: str | list[Any]
+        if package_of(kind) == "pathlib":  # the module's full name differs among Python versions
+            class_description = POSIX_NAMES.get(kind.__name__, kind.__name__)
+        else:
+            class_description = self._describe_class(kind)
+
+        return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
+
+    def _describe_instance(self, value: Any, max_depth: int) -> list[Any]:
+        """Describe an instance of any other class, usually by its class and its attributes."""
         kind: type = type(value)
-        if id(value) in self._handles:
-            raise self._handles[id(value)][0]
+        if id(value) in self._handles:  # already known to contain something unhashable
+            raise self._handles[id(value)].error
+
         if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
-            return ["inert"]
-        if self._context.holder is not Holder.USER and (name := self._singleton_name(value)):
-            return ["imported", name]
-        if is_compared_by_identity(kind) and value is not self._graph.current:
-            return self._graph.number(value, self._context)
+            return ["inert"]  # such as a logger or a lock
+
+        if self._context.holder is not Holder.USER:
+            singleton_name = self._singleton_name(value)
+            if singleton_name:
+                return ["imported", singleton_name]
+
+        # Code can tell such an object from an equal copy, so it is represented by a number. Its
+        # state is described when it comes out of the queue.
+        if is_compared_by_identity(kind) and value is not self._graph.dequeued:
+            return self._graph.enqueue(value, self._context)
+
         if may_be_client(kind) and holds_headers(value):
-            return self._client(value, levels)
+            return self._describe_api_client(value, max_depth)
+
         state = self._read_state(value)
-        described = self._within(self._context_in(value), value, state, levels)
-        alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
-        hint = alias and self.describe(type_structure(alias), levels)
-        # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
-        is_named = state.is_direct or is_user_code(kind)
-        return [
-            "object",
-            self._class(kind) if is_named else self.describe_any_class(kind),
-            described,
-            hint,
-        ]
+        contents = self._describe_state(value, state, self._context_inside(value), max_depth)
+        generic_alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None  # ``Box[int]``
+        type_hint = generic_alias and self.describe(type_structure(generic_alias), max_depth)
+
+        if state.is_direct or is_user_code(kind):
+            return ["object", self._describe_class(kind), contents, type_hint]
+        # State from a pickle includes the constructor, so the class need not be importable.
+        return ["object", self.describe_any_class(kind), contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
         """Return the name of a library's module-level object, such as ``polars.col``, or None."""
         kind = type(value)
-        singletons = self._graph.singletons
-        if kind not in singletons:
-            singletons[kind] = _singletons(kind)
-        found = singletons[kind].get(id(value))
-        return found[0] if found else None
+        graph = self._graph
+        if kind not in graph.singleton_names:
+            singletons = find_singletons(kind)
+            graph.kept_alive += singletons.values()
+            # If an object has several names, the first one wins.
+            graph.singleton_names[kind] = {
+                id(singleton): name for name, singleton in reversed(singletons.items())
+            }
+        return graph.singleton_names[kind].get(id(value))
 
-    def _client(self, client: Any, levels: int) -> list[Any]:
+    def _describe_api_client(self, client: Any, max_depth: int) -> list[Any]:
+        """Describe an HTTP API client by its settings, without its connections and credentials."""
         settings = self._read_client_settings(client)
-        if settings.has_provider:
+        if settings.has_credentials_provider:
             error = TypeError("its credentials renew themselves, so its account is unknown")
             if not self._tolerate_error(error):
                 raise error
+
         kind: type = type(client)
         self.has_store |= reads_store(kind)
         self.secrets |= settings.secrets
-        state = State({}, tuple(settings.others))
-        others = self._within(self._context_in(client), client, state, levels)
-        return ["client", self.describe_any_class(kind), settings.digest, others]
+
+        # Objects that the client merely holds, such as hooks, are hashed like any other object.
+        state = State(attrs={}, extras=tuple(settings.foreign_objects))
+        foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
+        return ["client", self.describe_any_class(kind), settings.digest, foreign]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
 
-    def _mask_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
-        return masked_attributes(held, self.secrets)
+    def _mask_secrets(self, attrs: dict[str, Any]) -> dict[str, Any]:
+        return masked_attributes(attrs, self.secrets)
 
     def _read_state(self, value: Any) -> State:
+        """Return the attributes and other data that distinguish an object within its class."""
         if issubclass(type(value), io.BytesIO | io.StringIO):
-            return self._stream(value)
+            return self._read_stream_state(value)
+
         state = model_state(value) or state_of(value)
-        if state.is_direct and not state.held and _is_sentinel(type(value)):
+        is_empty = state.is_direct and not state.attrs
+        if is_empty and is_sentinel_class(type(value)):
             return self._sentinel_state(value)
         return state
 
-    def _stream(self, stream: Any) -> State:
+    def _read_stream_state(self, stream: Any) -> State:
+        """Return the state of a `BytesIO` or `StringIO`, and record its position separately."""
+        # Call the methods of the base classes, since a subclass may override them.
         if isinstance(stream, io.BytesIO):
             content: Any = io.BytesIO.getvalue(stream)
             newline = None
         else:
             content, newline = io.StringIO.__getstate__(stream)[:2]  # type: ignore[index]
+
         offset = stream.tell()
-        self._graph.positions.append(Position(offset, offset >= len(content)))
-        return State(attributes(stream), (content, newline))
+        position = StreamPosition(offset, is_at_end=offset >= len(content))
+        self._graph.stream_positions.append(position)
+        return State(attributes(stream), extras=(content, newline))
 
     def _sentinel_state(self, value: Any) -> State:
-        """Return an empty state to hash for a marker such as ``object()`` in a library's object.
+        """Return an empty state to hash for a sentinel such as ``object()`` in a library's object.
 
-        There, the place that holds the marker tells what it means.
+        There, the attribute that holds the sentinel tells what it means.
 
         Raises:
-            TypeError: The marker is in the user's own data, where only its identity tells that.
+            TypeError: The sentinel is in the user's own data, where only its identity tells that.
         """
         if self._context.holder is Holder.USER:
             raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
         return State({})
 
-    def _context_in(self, value: Any) -> _Context:
+    def _context_inside(self, value: Any) -> _Context:
+        """Return the context in which to describe the attributes of an object."""
         kind: type = type(value)
-        holder, owner = self._context
         if is_user_code(kind):
-            return _OUTSIDE
+            return _IN_USER_DATA
+
+        holder, possible_handle = self._context
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
-        is_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
-        return _Context(holder, value if owner is None and is_handle else owner)
 
-    def _within(self, context: _Context, value: Any, state: State, levels: int) -> list[Any]:
-        outer = self._context
+        # Connections and similar handles are compared by identity. So are callables and machine
+        # learning models, but their state always matters.
+        may_be_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        if may_be_handle and possible_handle is None:
+            possible_handle = value
+        return _Context(holder, possible_handle)
+
+    def _describe_state(
+        self, value: Any, state: State, context: _Context, max_depth: int
+    ) -> list[Any]:
+        """Describe an object's state as three lists: attribute names, their values, and extras."""
+        outer_context = self._context
         self._context = context
         try:
-            held = state.held
-            if context.holder is Holder.WRAPPER:  # its pickle has the options; the rest is compiled
-                held = {
-                    n: attribute
-                    for n, attribute in held.items()
-                    if n not in state.omitted or _is_plain(attribute)
-                }
-            owner = type(value).__name__
-            if untracked := self.scope.untracked:
-                held = {name: held[name] for name in held if f"{owner}.{name}" not in untracked}
-            held = self._without_caches(value, held)
-            if any(map(may_hold_secret, held)):
-                held = self._mask_secrets(held)
+            attrs = self._select_attributes(value, state)
             self.paths += state.paths
-            described = self._describe_items(held.values(), levels)
-            names = list(held) if _are_few_words(held) else self._describe_items(held, levels)
-            if context is _OUTSIDE:
-                self._graph.users_objects.append((owner, names, described))
-            return [names, described, self._describe_items(state.rest, levels)]
+
+            values = self._describe_items(attrs.values(), max_depth)
+            if _are_few_identifiers(attrs):  # the usual case, which needs no description
+                names = list(attrs)
+            else:
+                names = self._describe_items(attrs, max_depth)
+
+            if context is _IN_USER_DATA:
+                # Kept so that a warning can name the attribute that a function has changed.
+                self._graph.user_objects.append(ObjectSnapshot(type(value).__name__, names, values))
+            return [names, values, self._describe_items(state.extras, max_depth)]
         finally:
-            self._context = outer
+            self._context = outer_context
 
+    def _select_attributes(self, value: Any, state: State) -> dict[str, Any]:
+        """Return the attributes of an object that belong in its hash, with credentials masked."""
+        attrs = state.attrs
+        if self._context.holder is Holder.WRAPPER:
+            # A decorator pickles its options. Complex objects that it omits are compiled code.
+            attrs = {
+                name: attribute
+                for name, attribute in attrs.items()
+                if name not in state.unpickled_names or _is_primitive_or_function(attribute)
+            }
 
-def _has_rule(hash_by: HashBy, kinds: Iterable[type]) -> bool:
-    """Return whether ``hash_by`` may apply to an object of one of these classes within a value."""
-    try:
-        return any(map(issubclass, set(kinds) - _BUILT_IN, repeat(tuple(hash_by))))
-    except TypeError:  # a protocol with attributes can test only instances
-        return True
+        untracked = self.scope.untracked  # the user's option, with entries like "Model.calls"
+        if untracked:
+            class_name = type(value).__name__
+            attrs = {name: attrs[name] for name in attrs if f"{class_name}.{name}" not in untracked}
 
-
-def _are_few_words(names: Collection[Any]) -> bool:
-    """Return whether the names of an object's attributes need no description, as most do not."""
-    is_text = set(map(type, names)) == {str}
-    return is_text and len(names) < MIN_ROWS and "".join(names).isidentifier()
-
-
-def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
-    return any(map(contains, dicts, repeat(key)))
-
-
-def _is_small(container: Any) -> bool:
-    if len(container) > MAX_INLINE or not PRIMITIVES.issuperset(map(type, container)):
-        return False
-    return type(container) is not dict or PRIMITIVES.issuperset(map(type, container.values()))
-
-
-def _parts_of(value: Any) -> Iterable[Any]:
-    """Return what tells a value from others of its class, as far as that is easily seen."""
-    kind: Any = type(value)
-    if kind in _BUILT_IN:
-        return chain.from_iterable(value.items()) if kind is dict else value
-    if issubclass(type(value), FunctionType | type):
-        return [str(module_of(value)), value.__qualname__]
-    try:
-        held, rest, *_ = State({}) if _is_disguised(kind) else state_of(value)
-        caches = roles(kind, tuple(held))
-    except Exception as error:  # noqa: BLE001 - from its own methods; its description reports that
-        raise_wrapped_interrupt(error)
-        return ()
-    return [*(held[name] for name in held if name not in caches), *rest]
-
-
-def _role_with(kind: type, name: str, role: Role, value: Any) -> Role:
-    """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
-
-    ``role`` is the first guess, which was made from the class ``kind`` without seeing the value.
-    """
-    held: type = type(value)
-    is_public = role is Role.LAZY and value is not None and not name.startswith("_")
-    if is_public and (is_standard(held) or library_name(held) or is_dataclass(held)):
-        return Role.STATE  # unlike a model, such data is often a result that the caller reads
-    if role is Role.NOTE:
-        return role if held in (bool, int, float) else Role.STATE
-    if role is Role.PROPERTY and not is_user_code(held) and _is_of_package(kind, package_of(held)):
-        return Role.SCRATCH  # a view or an accessor, which nobody assigns
-    is_store = role is Role.MEMO and "Cache" in held.__name__  # it has bookkeeping of its own
-    return Role.NOTE if is_store or (role is Role.LAZY and value is False) else role
-
-
-def _is_of_package(kind: type, package: str) -> bool:
-    return package != "builtins" and any(package_of(base) == package for base in kind.__mro__)
-
-
-# --- functions ----------------------------------------------------------------------------------
-
-
-def _function_name(function: FunctionType) -> Symbol:
-    code = function.__code__
-    name = f"{module_name(function.__globals__)}.{code.co_qualname}"
-    if code.co_name == "<lambda>":
-        name += f" {analyze(code).digest.hex()[:8]}"
-    return Symbol(SymbolKind.FUNCTION, name)
-
-
-def _is_callback(function: FunctionType) -> bool:
-    """Return whether a function is a closure that a library has made for its own use.
-
-    Such a closure cannot be pickled, and may lead to the whole application behind a request.
-    """
-    is_wrapper = "__wrapped__" in vars(function)
-    return bool(function.__closure__) and not is_wrapper and not is_user_code(function)
-
-
-def _imported_name(value: Any) -> str | None:
-    """Return the name under which an installed library exports a callable, or None."""
-    kind = type(value)
-    if kind is MethodType or is_user_code(value if kind is FunctionType else kind):
-        return None
-    if kind is BuiltinFunctionType and value in NATIVE_TESTS:
-        return f"genericpath.{NATIVE_TESTS[value]}"  # as on other systems
-    name = peek_attribute(value, "__qualname__", peek_attribute(value, "__name__"))
-    if not isinstance(name, str):
-        return None
-    homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
-    for home in homes:
-        found: Any = (module := sys.modules.get(home))
-        for attribute in str(name).split("."):
-            found = (globals_in(found) or peek_attribute(found, "__dict__", {})).get(attribute)
-        found = found.__func__ if type(found) in (classmethod, staticmethod) else found
-        if unpatched(found) is value and module is not None and not is_user_code(module):
-            return f"{POSIX_NAMES.get(home, home)}.{name}"
-    return None
-
-
-def _wrapped_by_library(value: Any) -> Any:
-    """Return the function inside a wrapper such as `numpy.vectorize`, or None."""
-    if is_user_code(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
-        return None
-    if module_of(type(value)) == "joblib.memory":
-        return value.func
-    # Not by `__getattr__`, with which the client of a remote service has any name.
-    held = peek_attribute(value, "__dict__", ())
-    names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
-    found = next(filter(callable, (getattr(value, name) for name in names)), None)
-    if found is None and type(value).__name__ == "ufunc":  # it shows its function to no one else
-        return next(filter(callable, gc.get_referents(value)), None)
-    return found
-
-
-def _wrapper_state(wrapper: Any) -> State:
-    """Return the options of a decorator's object, from its pickle or else from its properties."""
-    kind: type = type(wrapper)
-    if module_of(kind) == "joblib.memory":  # the rest is about its store
-        return State({})
-    if not any(base.__name__ in _OF_WRAPT for base in kind.__mro__):
-        with suppress(Exception):  # raised by its own methods
-            return state_of(wrapper)
-    members = vars(native_base(kind)).items()
-    shown = [name for name, member in members if type(member) is GetSetDescriptorType]
-    held = {name: peek_attribute(wrapper, name) for name in shown}
-    held |= peek_attribute(wrapper, "__dict__", {})
-    return State({name: member for name, member in held.items() if not name.startswith("_")})
-
-
-def _is_plain(value: Any) -> bool:
-    return type(value) in PRIMITIVES or type(value) in (FunctionType, partial)
-
-
-# --- objects ------------------------------------------------------------------------------------
-
-
-@lru_cache(MAX_CLASSES)
-def _is_disguised(kind: type) -> bool:
-    """Return whether a class's objects are proxies that report another class as their own.
-
-    Even `isinstance` would make a lazy proxy load its target. wrapt's wrappers are exempt, since
-    they are never lazy.
-    """
-    bases = kind.__mro__[:-1]
-    if not any("__class__" in vars(base) for base in bases):
-        return False
-    return not any(base.__name__ in _OF_WRAPT for base in bases)
+        attrs = self._remove_caches(value, attrs)
+        if any(map(may_hold_secret, attrs)):
+            attrs = self._mask_secrets(attrs)
+        return attrs
 
 
 @lru_cache(MAX_CLASSES)
 def is_inert(kind: type) -> bool:
     """Return whether a class only reports on or schedules work, as loggers and locks do."""
-    is_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
-    return (is_limiter and not is_user_code(kind)) or has_base(kind, _INERT)
+    is_rate_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
+    if is_rate_limiter and not is_user_code(kind):
+        return True
+    return has_base(kind, _INERT_CLASSES)
 
 
-def _is_sentinel(kind: type) -> bool:
-    """Return whether a class is compared by identity and has no behavior, like `object`."""
-    names = [name for base in kind.__mro__[:-1] for name in vars(base)]
-    has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
-    return is_compared_by_identity(kind) and not has_behavior
+def _may_apply_to_any(hash_by: HashBy, kinds: Iterable[type]) -> bool:
+    """Return whether ``hash_by`` may apply to a nested object of one of these classes."""
+    classes_with_rules = tuple(hash_by)
+    candidates = set(kinds) - BUILT_IN_TYPES
+    try:
+        return any(issubclass(kind, classes_with_rules) for kind in candidates)
+    except TypeError:  # a protocol with attributes supports only `isinstance`
+        return True
 
 
-def _singletons(kind: type) -> dict[int, tuple[str, Any]]:
-    """Return the objects of a library's class that its module holds, with their names, by id.
+def _is_generated_for_user(kind: type) -> bool:
+    """Return whether the standard library has created a class on the user's behalf.
 
-    An unhashable object is not among them: the program may fill it with its settings.
+    A class from `dataclasses.make_dataclass`, for example, claims to be in the module ``types``.
     """
     module = module_of(kind)
-    if kind.__hash__ is None or is_user_code(kind) or module == "builtins":
-        return {}
-    if is_proxy(kind):  # such as the flags of Abseil, which the user defines
-        return {}
-    known = reversed(globals_in(sys.modules.get(module)).copy().items())
-    return {id(value): (f"{module}.{name}", value) for name, value in known if type(value) is kind}
+    may_be_generated = is_dataclass(kind) or module in ("abc", "types")
+    return may_be_generated and class_named(f"{module}:{kind.__qualname__}") is not kind
 
 
-def _known_parts(value: Any) -> tuple[Any, ...] | None:
-    """Return the components of an enum member, method, partial, logger or `StandsFor`, or None.
+def _extra_path_attributes(path: PurePath) -> dict[str, Any]:
+    """Return whatever distinguishes a path object apart from its class and its text."""
+    # pathlib's own attributes are only caches.
+    extra = {name: value for name, value in attributes(path).items() if not hasattr(Path, name)}
 
-    The pickle protocol would give these only by name.
+    # In Python 3.11, some paths with different parts have the same text.
+    pure_class = PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath
+    reparsed = pure_class(str(path))
+    if (path.drive, path.parts) != (reparsed.drive, reparsed.parts):
+        extra["parts"] = (path.drive, path.parts)
+    return extra
+
+
+def _identifying_parts(value: Any) -> tuple[Any, ...] | None:
+    """Return the values to hash for an enum member, method, partial, logger or `StandsFor`.
+
+    Return None for any other object. Pickle is of no use for these types, since it would refer to
+    them only by name.
     """
     match value:
         case StandsFor():
             return (value._stands_for(),)
         case Enum():
-            is_named = type(value).__members__.get(value._name_) is value  # not by ``_missing_``
-            return value._name_, value._value_ if isinstance(value, Flag) or not is_named else None
+            # The name is not enough for combined flags, or for a member made by ``_missing_``.
+            is_declared_member = type(value).__members__.get(value._name_) is value
+            if is_declared_member and not isinstance(value, Flag):
+                return (value._name_, None)
+            return (value._name_, value._value_)
         case MethodType():
             return (value.__func__, value.__self__)
         case BuiltinFunctionType():
             return (value.__module__, value.__qualname__, value.__self__)
         case partial():
-            return (value.func, value.args, value.keywords, without_notes(attributes(value)))
+            attrs = without_wraps_metadata(attributes(value))
+            return (value.func, value.args, value.keywords, attrs)
         case logging.Logger():
             return (value.name,)
     return None
+
+
+def _are_few_identifiers(names: Collection[Any]) -> bool:
+    are_strings = set(map(type, names)) == {str}
+    return are_strings and len(names) < MIN_ROWS and "".join(names).isidentifier()
+
+
+def _any_has_key(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
+    # Hot path: this loop runs in C.
+    return any(map(contains, dicts, repeat(key)))
+
+
+def _is_small(container: Any) -> bool:
+    """Return whether a built-in container holds only a few primitive values."""
+    if len(container) > MAX_INLINE or not PRIMITIVES.issuperset(map(type, container)):
+        return False
+    return type(container) is not dict or PRIMITIVES.issuperset(map(type, container.values()))
+
+
+def _is_primitive_or_function(value: Any) -> bool:
+    return type(value) in PRIMITIVES or type(value) in (FunctionType, partial)

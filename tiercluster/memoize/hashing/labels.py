@@ -1,10 +1,11 @@
-"""Unique names."""
+"""Unique labels for the functions, classes and variables whose hashes go into a cache key.
+
+Two different functions may have the same name. The second is then labeled ``name #2``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection
-
-from tiercluster.memoize.symbols import Symbol
 
 
 class Labels:
@@ -16,43 +17,57 @@ class Labels:
     """
 
     def __init__(self) -> None:
-        self._labels: dict[tuple[int, Symbol], tuple[Symbol, object]] = {}  # the object pins its id
-        self._counts: dict[Symbol, int] = {}
+        # By id and name. Each entry includes the object, so that no other can reuse its id.
+        self._entries: dict[tuple[int, str], tuple[str, object]] = {}
+        self._counts_by_name: dict[str, int] = {}
         self.modules: set[str] = set()
 
-    def label_for(self, thing: object, name: Symbol) -> Symbol:
-        if (id(thing), name) not in self._labels:
-            count = self._counts[name] = self._counts.get(name, 0) + 1
-            self._labels[id(thing), name] = name if count == 1 else name.numbered(count), thing
-        return self._labels[id(thing), name][0]
+    def label_for(self, thing: object, name: str) -> str:
+        """Return the label of an object: "f" for the first one named "f", then "f #2", etc."""
+        key = (id(thing), name)
+        if key not in self._entries:
+            count = self._counts_by_name.get(name, 0) + 1
+            self._counts_by_name[name] = count
+            label = name if count == 1 else f"{name} #{count}"
+            self._entries[key] = (label, thing)
+
+        label, _ = self._entries[key]
+        return label
+
+    @staticmethod
+    def name_in(label: str) -> str:
+        """Return a label without its number."""
+        return label.partition(" #")[0]
 
     def copy(self) -> Labels:
+        """Return a copy that has the same labels, but no `modules`."""
         other = Labels()
-        other._labels = self._labels.copy()
-        other._counts = self._counts.copy()
+        other._entries = self._entries.copy()
+        other._counts_by_name = self._counts_by_name.copy()
         return other
 
-    def text_to_hash(self, label: Symbol) -> str:
+    def text_to_hash(self, label: str) -> str:
         """Return the text that represents a label in a fingerprint."""
-        return str(label)
+        return label
 
 
 class MergingLabels(Labels):
-    """Labels that hash all functions or variables of one name alike, except ``distinct`` names.
+    """Labels whose numbers are left out of hashes, except for the ``distinct`` names.
 
-    Classes and sentinels keep their numbers, since code tells them apart by identity.
+    Classes and sentinels always keep their numbers, since code tells them apart by identity.
     """
 
     def __init__(self, distinct: Collection[str]) -> None:
         super().__init__()
-        self._distinct = distinct
-        self._names = dict[Symbol, Symbol]()
+        self._distinct_names = distinct
+        self._names_by_label: dict[str, str] = {}
 
-    def label_for(self, thing: object, name: Symbol) -> Symbol:
+    def label_for(self, thing: object, name: str) -> str:
         label = super().label_for(thing, name)
-        if name not in self._distinct and not issubclass(type(thing), type):
-            self._names[label] = name
+        is_class = issubclass(type(thing), type)
+        if name not in self._distinct_names and not is_class:
+            self._names_by_label[label] = name
         return label
 
-    def text_to_hash(self, label: Symbol) -> str:
-        return str(self._names.get(label, label))
+    def text_to_hash(self, label: str) -> str:
+        return self._names_by_label.get(label, label)

@@ -1,7 +1,7 @@
-"""Objects whose pickle changes with use, or hides what they depend on: the exceptions to `states`.
+"""Reads the state of library objects, such as ML models, whose pickles are unsuitable for hashing.
 
-Only a type that many programs pass gets a place here. If leaving out some attributes is enough,
-they belong in `bookkeeping` instead.
+These pickles change with use, or hide what the object depends on. Only a type that many programs
+pass gets a place here. If leaving out some attributes is enough, they belong in `bookkeeping`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ import re
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import copy
 from functools import cache, lru_cache
 from importlib import import_module
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -40,59 +39,52 @@ from .cache_attributes import names_in_library
 from .references import DataPath
 from .states import State
 
-MAX_WORDS: Final = 2**17  # of spaCy's vocabularies, whose usual flags are remembered
+MAX_WORDS: Final = 2**17  # the most spaCy words whose default flags are remembered
 
-_MODULE = "torch.nn.modules.module:Module"
+_TORCH_MODULE = "torch.nn.modules.module:Module"
+_AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu")
+_MODELESS_LAYERS = ("torch.Linear", "torch.Tanh", "torch.Identity")  # they ignore ``training``
+# What a tokenizer was built from. Its serialized form covers the same data.
 _TOKENIZER_SOURCES = (
-    *("_vocab", "_merges"),
-    *("vocab_file", "merges_file", "normalizer_file", "tokenizer_file"),
+    "_vocab",
+    "_merges",
+    "vocab_file",
+    "merges_file",
+    "normalizer_file",
+    "tokenizer_file",
 )
-_WORD_FLAGS = range(64)  # spaCy numbers the other attributes of a word from there on
-_IMAGE_HANDLES = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
+_WORD_FLAG_IDS = range(64)  # spaCy numbers the other attributes of a word from there on
+_IMAGE_INTERNALS = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
+_IMPORTED_AT = time.time()
+
 # In Protocol Buffers, as ONNX writes it: the length of the name of a file with further weights.
 _WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
-_IMPORTED_AT = time.time()
-# In MessagePack, as Polars writes it: the start of a pickle, and a path with its length.
-_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
-_SOURCE = re.compile(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
+# In MessagePack, as Polars writes it: the start of a pickle, and the length of a scanned path.
+_EMBEDDED_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
+_SCANNED_PATH = re.compile(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
 
 
-class _Unloaded(NamedTuple):
-    """An image before its pixels were read. ``source``: the name of its file, or its content."""
+class _UnloadedImage(NamedTuple):
+    """A Pillow image as it was before its pixels were read.
 
-    held: dict[str, Any]
-    digest: bytes
+    Attributes:
+        attrs: Its attributes at that time.
+        file_digest: The hash of its file's content.
+        source: The name of its file, or the content if the file has no name.
+    """
+
+    attrs: dict[str, Any]
+    file_digest: bytes
     source: str | bytes
 
 
-_unloaded: dict[int, _Unloaded] = {}  # by the image's id, for as long as that lives
-_onnx_models = weakref.WeakKeyDictionary[Any, bytes]()  # their hashes, by the native session
+_unloaded_images: dict[int, _UnloadedImage] = {}  # by the image's id, for as long as that lives
+_onnx_model_digests = weakref.WeakKeyDictionary[Any, bytes]()  # by the native session
 
 
 def is_model(kind: type) -> bool:
     """Return whether this module has a special rule for reading the state of a class's objects."""
-    return _reader(kind) is not None
-
-
-@lru_cache(MAX_CLASSES)
-def is_module(kind: type) -> bool:
-    """Return whether a class derives from PyTorch's ``Module``."""
-    return "torch" in sys.modules and derives_from(kind, _MODULE)
-
-
-def torch_mode() -> list[Any]:
-    """Return this thread's gradient and autocast settings, which affect PyTorch's results.
-
-    They are part of the key. Otherwise a result computed under ``no_grad`` would be a hit during
-    training, and cut the gradient.
-    """
-    torch: Any = sys.modules.get("torch")
-    if not hasattr(getattr(torch, "amp", None), "is_autocast_available"):  # absent, or before 2.4
-        return []
-    known = filter(torch.amp.is_autocast_available, ("cpu", "cuda", "mps", "xpu"))
-    devices = filter(torch.is_autocast_enabled, known)
-    casts = [[device, str(torch.get_autocast_dtype(device))] for device in devices]
-    return [torch.is_grad_enabled(), casts]
+    return _find_state_reader(kind) is not None
 
 
 def model_state(value: Any) -> State | None:
@@ -102,77 +94,129 @@ def model_state(value: Any) -> State | None:
         TypeError: The state cannot be read.
     """
     kind: type = type(value)
-    return read(value) if (read := _reader(kind)) else None
+    read_state = _find_state_reader(kind)
+    return read_state(value) if read_state else None
 
 
 @lru_cache(MAX_CLASSES)
-def _reader(kind: type) -> Callable[[Any], State] | None:
+def _find_state_reader(kind: type) -> Callable[[Any], State] | None:
     if package_of(kind) == "streamlit" and derives_from(kind, "collections.abc:Mapping"):
-        return _session
-    return next((_READERS[name] for name in class_and_base_names(kind) if name in _READERS), None)
+        return _streamlit_session_state
+
+    for name in class_and_base_names(kind):
+        if name in _STATE_READERS:
+            return _STATE_READERS[name]
+    return None
 
 
-def _without(held: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: held[name] for name in sorted(held) if name not in names}
+def _sorted_without(attrs: dict[str, Any], excluded: Collection[str] = ()) -> dict[str, Any]:
+    return {name: attrs[name] for name in sorted(attrs) if name not in excluded}
 
 
-def _module(module: Any) -> State:
-    """Return the attributes of a module of PyTorch, without its many empty tables of hooks."""
-    held = attributes(module)
-    if hooks := held.get("_forward_hooks"):
-        kept = (key for key in hooks if module_of(hooks[key]) not in COLLECTING_HOOKS)
-        held["_forward_hooks"] = {key: hooks[key] for key in kept}
-    names = held.keys() - filterfalse(held.get, _tables_of_module())
-    return State({name: held[name] for name in sorted(names)})
+# --- PyTorch and Hugging Face ---------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def is_torch_module(kind: type) -> bool:
+    """Return whether a class derives from PyTorch's ``Module``."""
+    return "torch" in sys.modules and derives_from(kind, _TORCH_MODULE)
+
+
+def torch_mode() -> list[Any]:
+    """Return this thread's gradient and autocast settings, which affect PyTorch's results.
+
+    They are part of the key. Otherwise a result computed under ``no_grad`` would be a hit during
+    training, and cut the gradient.
+    """
+    torch: Any = sys.modules.get("torch")
+    amp: Any = getattr(torch, "amp", None)
+    if not hasattr(amp, "is_autocast_available"):  # PyTorch is not imported, or older than 2.4
+        return []
+
+    autocast_dtypes = [
+        [device, str(torch.get_autocast_dtype(device))]
+        for device in _AUTOCAST_DEVICES
+        if amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    ]
+    return [torch.is_grad_enabled(), autocast_dtypes]
+
+
+def _torch_module_state(module: Any) -> State:
+    """Return the attributes of a PyTorch module, without its many empty tables of hooks."""
+    attrs = attributes(module)
+    hooks = attrs.get("_forward_hooks")
+    if hooks:
+        # transformers adds hooks at first use that only collect outputs.
+        attrs["_forward_hooks"] = {
+            key: hook for key, hook in hooks.items() if module_of(hook) not in COLLECTING_HOOKS
+        }
+
+    empty_tables = {name for name in _torch_table_names() if not attrs.get(name)}
+    return State(_sorted_without(attrs, empty_tables))
 
 
 @cache
-def _tables_of_module() -> list[str]:
-    bare = sys.modules["torch"].nn.Module()
-    return [name for name, table in vars(bare).items() if isinstance(table, dict | set)]
+def _torch_table_names() -> list[str]:
+    """Return the names of the dicts and sets that every PyTorch module has."""
+    bare_module = sys.modules["torch"].nn.Module()
+    return [name for name, table in vars(bare_module).items() if isinstance(table, dict | set)]
 
 
-def _sentence_model(model: Any) -> State:
-    twin = with_attributes(type(model), attributes(model))
-    getattr(twin, "similarity_fn_name", None)  # its first use sets some attributes
-    return _module(twin)
+def _sentence_model_state(model: Any) -> State:
+    """Return the state of a sentence transformer as it will be after its first use."""
+    shallow_copy = with_attributes(type(model), attributes(model))
+    getattr(shallow_copy, "similarity_fn_name", None)  # reading this property sets some attributes
+    return _torch_module_state(shallow_copy)
 
 
-def _dense(dense: Any) -> State:
-    """Return the state of a sentence transformer's ``Dense``, without its mode, which use sets."""
+def _dense_layer_state(dense: Any) -> State:
+    """Return the state of a sentence transformer's ``Dense``, without irrelevant training flags."""
     layers = dict(dense._modules)
     for name, layer in layers.items():
-        if class_and_base_names(type(layer))[0] in ("torch.Linear", "torch.Tanh", "torch.Identity"):
-            layers[name] = with_attributes(type(layer), _without(attributes(layer), "training"))
-    return State(_module(dense).held | {"_modules": layers})
+        class_name = class_and_base_names(type(layer))[0]
+        if class_name in _MODELESS_LAYERS:
+            attrs = _sorted_without(attributes(layer), ["training"])
+            layers[name] = with_attributes(type(layer), attrs)
+    return State(_torch_module_state(dense).attrs | {"_modules": layers})
 
 
-def _tokenizer(tokenizer: Any) -> State:
+def _tokenizer_state(tokenizer: Any) -> State:
     """Return a tokenizer's state without truncation and padding, which each call sets anew."""
-    held = _without(attributes(tokenizer))
-    if not derives_from(type(held.get("_tokenizer")), "tokenizers:Tokenizer"):
-        return State(held)
-    text = held["_tokenizer"].to_str().encode()
-    held["_tokenizer"] = remembered(
-        lambda: [b"tokenizer", text],
-        lambda: digest_of(_without(json.loads(text), "truncation", "padding")),
-    )
-    held["init_kwargs"] = _without(held["init_kwargs"], *_TOKENIZER_SOURCES)
-    return State(_without(held, *_TOKENIZER_SOURCES))
+    attrs = attributes(tokenizer)
+    backend: Any = attrs.get("_tokenizer")
+    is_fast_tokenizer = derives_from(type(backend), "tokenizers:Tokenizer")
+    if not is_fast_tokenizer:
+        return State(_sorted_without(attrs))
+
+    serialized = backend.to_str().encode()
+
+    def hash_backend() -> bytes:
+        return digest_of(_sorted_without(json.loads(serialized), ["truncation", "padding"]))
+
+    # Parsing the JSON is slow, so the hash is memoized.
+    state = _sorted_without(attrs, _TOKENIZER_SOURCES)
+    state["_tokenizer"] = remembered(lambda: [b"tokenizer", serialized], hash_backend)
+    state["init_kwargs"] = _sorted_without(attrs["init_kwargs"], _TOKENIZER_SOURCES)
+    return State(state)
 
 
-def _bare_tokenizer(tokenizer: Any) -> State:
-    return State(attributes(tokenizer), (tokenizer.to_str(), tokenizer.encode_special_tokens))
+def _bare_tokenizer_state(tokenizer: Any) -> State:
+    extras = (tokenizer.to_str(), tokenizer.encode_special_tokens)
+    return State(attributes(tokenizer), extras)
 
 
-def _tree(tree: Any) -> State:
+# --- scikit-learn, SciPy, pandas, Arrow and Streamlit ---------------------------------------------
+
+
+def _sklearn_tree_state(tree: Any) -> State:
     """Return a scikit-learn tree's state without its integers: query counts and derived sizes."""
-    return State({}, tuple(part for part in tree.__getstate__() if type(part) is not int))
+    return State({}, extras=tuple(part for part in tree.__getstate__() if type(part) is not int))
 
 
-def _spatial_tree(tree: Any) -> State:
+def _scipy_tree_state(tree: Any) -> State:
     """Return a SciPy tree's state without its nodes, which are derived and hold addresses."""
-    return State(attributes(tree), tuple(tree.__getstate__()[1:]))
+    _nodes, *other_parts = tree.__getstate__()
+    return State(attributes(tree), extras=tuple(other_parts))
 
 
 def with_sorted_indices(matrix: Any) -> Any:
@@ -181,200 +225,274 @@ def with_sorted_indices(matrix: Any) -> Any:
     SciPy sorts a compressed matrix in place even for ``max`` or ``astype``. This function changes
     nothing in the given matrix, not even the flag that says whether it is sorted.
     """
+    # Reading ``has_sorted_indices`` would set that flag, so it is read from a shallow copy.
     if matrix.format not in ("csr", "csc") or copy(matrix).has_sorted_indices:
         return matrix
-    twin = copy(matrix)
-    twin.data = matrix.data.copy()
-    twin.indices = matrix.indices.copy()
-    twin.sort_indices()
-    return twin
+
+    sorted_matrix = copy(matrix)
+    sorted_matrix.data = matrix.data.copy()
+    sorted_matrix.indices = matrix.indices.copy()
+    sorted_matrix.sort_indices()
+    return sorted_matrix
 
 
-def _dtype(dtype: Any) -> State:
+def _pandas_dtype_state(dtype: Any) -> State:
     """Return the defining attributes of a pandas dtype. The others are caches that use fills."""
-    return State({}, (repr(dtype), *(getattr(dtype, name) for name in dtype._metadata)))
+    defining_values = [getattr(dtype, name) for name in dtype._metadata]
+    return State({}, extras=(repr(dtype), *defining_values))
 
 
-def _fragment(fragment: Any) -> State:
+def _parquet_fragment_state(fragment: Any) -> State:
     """Return the state of a Parquet fragment, with its lazily read row groups as a cache."""
-    *others, row_groups = fragment.__reduce__()[1]
-    return State({"_cached_row_groups": row_groups}, tuple(others))
+    *other_arguments, row_groups = fragment.__reduce__()[1]
+    return State({"_cached_row_groups": row_groups}, extras=tuple(other_arguments))
 
 
-def _session(mapping: Any) -> State:
+def _streamlit_session_state(mapping: Any) -> State:
     """Return the items of a Streamlit session proxy, sorted because their order is unstable."""
     read = mapping.get_all if hasattr(type(mapping), "get_all") else mapping.__getitem__
-    return State({}, tuple((name, read(name)) for name in sorted(mapping)))
+    return State({}, extras=tuple((name, read(name)) for name in sorted(mapping)))
 
 
 # --- spaCy ----------------------------------------------------------------------------------------
 
+_FlagRule = tuple[int, Callable[[str], bool]]  # a flag's bit number, and the test that sets it
 
-def _vocabulary(vocab: Any) -> State:
-    """Return a vocabulary's rules and vectors, without the words that it has merely come across.
 
-    A word counts if its flags do not follow from the rules, as after ``is_stop = True``.
+def _vocabulary_state(vocab: Any) -> State:
+    """Return a spaCy vocabulary's rules and vectors, without the words that it has merely seen.
+
+    A word is included only if the program has changed its flags, as with ``is_stop = True``.
     """
     getters = vocab.lex_attr_getters
-    rules = {rule for rule in getters.items() if rule[0] in _WORD_FLAGS}
-    fixed = frozenset(rule for rule in rules if package_of(rule[1]) == "spacy")
-    others = rules - fixed  # such as the `partial` that holds the stop words
-    edited = sorted(
-        (word.text, word.flags)
-        for word in vocab
-        if word.flags != _remembered_flags(word.text, fixed) | _flags(word.text, others)
-    )
-    return State({}, (getters, edited, vocab.vectors, vocab.lookups, vocab.get_noun_chunks))
+    rules = {(flag, test) for flag, test in getters.items() if flag in _WORD_FLAG_IDS}
+    # spaCy's own functions always give the same answer, which can be memoized. Other rules, such as
+    # the `partial` that holds the stop words, may change.
+    fixed_rules = frozenset((flag, test) for flag, test in rules if package_of(test) == "spacy")
+    other_rules = rules - fixed_rules
+
+    edited_words = []
+    for word in vocab:
+        default_flags = _memoized_flags(word.text, fixed_rules) | _flags(word.text, other_rules)
+        if word.flags != default_flags:
+            edited_words.append((word.text, word.flags))
+
+    extras = (getters, sorted(edited_words), vocab.vectors, vocab.lookups, vocab.get_noun_chunks)
+    return State({}, extras)
 
 
-def _flags(text: str, rules: Iterable[tuple[int, Callable[[str], bool]]]) -> int:
+def _flags(text: str, rules: Iterable[_FlagRule]) -> int:
     return sum(1 << flag for flag, applies in rules if applies(text))
 
 
-_remembered_flags = lru_cache(MAX_WORDS)(_flags)
+_memoized_flags = lru_cache(MAX_WORDS)(_flags)
 
 
-def _word_vectors(vectors: Any) -> State:
+def _word_vectors_state(vectors: Any) -> State:
     settings = vectors.to_bytes(exclude=["strings", "vectors"])
-    return State(attributes(vectors), (settings, vectors.data))
+    return State(attributes(vectors), extras=(settings, vectors.data))
 
 
-def _parser_moves(moves: Any) -> State:
-    return State(attributes(moves), (moves.to_bytes(exclude=["strings"]),))
+def _parser_moves_state(moves: Any) -> State:
+    return State(attributes(moves), extras=(moves.to_bytes(exclude=["strings"]),))
 
 
 # --- ONNX Runtime ---------------------------------------------------------------------------------
 
 
-def _onnx_session(session: Any) -> State:
+def _onnx_session_state(session: Any) -> State:
     """Return a session's model, providers and options, and what the program has added to it."""
-    if session._sess not in _onnx_models:
-        _onnx_models[session._sess] = digest(_onnx_model(session))
+    native_session = session._sess
+    if native_session not in _onnx_model_digests:
+        _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
+
     kind: type = type(session)
-    added = _without(attributes(session), *names_in_library(kind))
-    level = int(session.get_session_options().graph_optimization_level)
-    providers = session.get_providers(), session.get_provider_options()
-    return State(added, (_onnx_models[session._sess], level, *providers))
+    added_by_program = _sorted_without(attributes(session), names_in_library(kind))
+    extras = (
+        _onnx_model_digests[native_session],
+        int(session.get_session_options().graph_optimization_level),
+        session.get_providers(),
+        session.get_provider_options(),
+    )
+    return State(added_by_program, extras)
 
 
-def _onnx_model(session: Any) -> Iterator[bytes]:
+def _onnx_file_digests(session: Any) -> Iterator[bytes]:
     """Yield the hashes of a session's model, and of the files of weights that the model names."""
-    path = Path(session._model_path or "")
-    model = session._model_bytes or path.read_bytes()
-    yield digest([model]) if session._model_bytes else _as_loaded(path)
-    for name in sorted(set(map(_weights_file, _WEIGHTS_FILE.finditer(model)))):
-        yield _as_loaded(path.parent / name)
+    model_path = Path(session._model_path or "")
+    if session._model_bytes:
+        model = session._model_bytes
+        yield digest([model])
+    else:
+        model = model_path.read_bytes()
+        yield _hash_loaded_file(model_path)
+
+    weights_files = {_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)}
+    for name in sorted(weights_files):
+        yield _hash_loaded_file(model_path.parent / name)
 
 
-def _weights_file(found: re.Match[bytes]) -> str:
-    size = sum((byte & 0x7F) << 7 * at for at, byte in enumerate(found[1]))
-    return os.fsdecode(found.string[found.end() : found.end() + size])
+def _weights_file_name(match: re.Match[bytes]) -> str:
+    # The match ends with the name's length as a varint: 7 bits in each byte, the lowest first.
+    length = sum((byte & 0x7F) << (7 * index) for index, byte in enumerate(match[1]))
+    return _text_after(match, length)
 
 
-def _as_loaded(path: Path) -> bytes:
+def _text_after(match: re.Match[bytes], length: int) -> str:
+    return os.fsdecode(match.string[match.end() : match.end() + length])
+
+
+def _hash_loaded_file(path: Path) -> bytes:
     """Hash a file that native code has loaded at an unknown time.
 
     If the file was written while this process ran, another version may have been loaded. The result
     is then random, so that no other session shares it.
     """
     with path.open("rb") as file:
-        content = digest(iter(file.read1, b""))
-    return content if path.stat().st_mtime < _IMPORTED_AT else os.urandom(len(content))
+        file_digest = digest(iter(file.read1, b""))
+
+    if path.stat().st_mtime >= _IMPORTED_AT:
+        return os.urandom(len(file_digest))
+    return file_digest
 
 
 # --- Polars ---------------------------------------------------------------------------------------
 
 
-def _expression(expression: Any) -> State:
-    return State({}, (_without_functions(expression.meta.serialize()),))
+def _polars_expression_state(expression: Any) -> State:
+    serialized = expression.meta.serialize()
+    _refuse_python_functions(serialized)
+    return State({}, extras=(serialized,))
 
 
-def _without_functions(data: bytes) -> bytes:
-    if _PICKLE.search(data):
+def _refuse_python_functions(serialized: bytes) -> None:
+    if _EMBEDDED_PICKLE.search(serialized):
         raise TypeError("the Python function in a polars expression cannot be inspected")
-    return data
 
 
-def _lazy_frame(frame: Any) -> State:
-    """Return a LazyFrame's query plan and scanned files. Raise TypeError for an unknown plan."""
-    plan = _without_functions(frame.serialize())
-    scans = plan.count(b"\xa7sources\x81\xa5Paths")
-    sources = list(map(_source, _SOURCE.finditer(plan)))
-    is_understood = plan.count(b"\xa4Scan") == scans <= len(sources)
-    if not is_understood or not (scans or b"DataFrameScan" in plan):
+def _lazy_frame_state(frame: Any) -> State:
+    """Return a Polars LazyFrame's query plan, and the paths of the files that it will read."""
+    plan = frame.serialize()
+    _refuse_python_functions(plan)
+
+    paths = []
+    for source in _scanned_sources(plan):
+        paths.append(source)
+        paths += sorted(glob.glob(source, recursive=True))  # a source may be a pattern
+
+    # The plan replaces the native object in ``_ldf``.
+    attrs = {name: value for name, value in attributes(frame).items() if name != "_ldf"}
+    data_paths = tuple(DataPath(path) for path in dict.fromkeys(paths))
+    return State(attrs, extras=(plan, digest_of(paths)), paths=data_paths)
+
+
+def _scanned_sources(plan: bytes) -> list[str]:
+    """Return the paths and glob patterns that a serialized Polars query plan reads.
+
+    Raises:
+        TypeError: The plan reads something other than local files and in-memory frames.
+    """
+    sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
+    scan_count = plan.count(b"\xa4Scan")
+    file_scan_count = plan.count(b"\xa7sources\x81\xa5Paths")
+
+    # The format is undocumented, so refuse any plan that does not look as expected.
+    found_all_sources = scan_count == file_scan_count and len(sources) >= file_scan_count
+    has_known_input = file_scan_count > 0 or b"DataFrameScan" in plan
+    if not (found_all_sources and has_known_input):
         raise TypeError("the sources of this LazyFrame cannot be inspected; collect() it")
+
     if any("://" in source for source in sources):
         raise TypeError("this LazyFrame scans a URL, which cannot be checked")
-    paths = [
-        path for source in sources for path in (source, *sorted(glob.glob(source, recursive=True)))
-    ]
-    held = {name: value for name, value in attributes(frame).items() if name != "_ldf"}
-    return State(held, (plan, digest_of(paths)), paths=tuple(map(DataPath, dict.fromkeys(paths))))
+    return sources
 
 
-def _source(found: re.Match[bytes]) -> str:
-    size = found[1][0] - 0xA0 if found[1] else int.from_bytes(found[2] or found[3])
-    return os_path.expanduser(os.fsdecode(found.string[found.end() : found.end() + size]))
+def _scanned_path(match: re.Match[bytes]) -> str:
+    # MessagePack adds a short string's length to its type byte, and otherwise puts it after that.
+    type_byte, one_byte_length, two_byte_length = match.groups()
+    if type_byte:
+        length = type_byte[0] - 0xA0
+    else:
+        length = int.from_bytes(one_byte_length or two_byte_length)
+    return os_path.expanduser(_text_after(match, length))
 
 
-# --- images ---------------------------------------------------------------------------------------
+# --- Pillow ---------------------------------------------------------------------------------------
 
 
-def _image_file(image: Any) -> State:
-    """Return the state of an image that was opened from a file, without loading its pixels.
+def _image_file_state(image: Any) -> State:
+    """Return the state of a Pillow image that was opened from a file, without loading its pixels.
 
-    Loading would change what ``draft`` and ``thumbnail`` do. A loaded image keeps the same state
-    for as long as it equals the content of its file.
+    Loading would change what ``draft`` and ``thumbnail`` do. An image that the program has loaded
+    keeps its earlier state for as long as it equals the content of its file.
     """
     if getattr(image, "is_animated", False):
         raise TypeError("the image has several frames; pass its Path, or a copy() of each frame")
+
     exif = {"_exif": None if image._exif is None else image._exif.tobytes()}
-    held = _without(attributes(image), *_IMAGE_HANDLES)
-    held["filename"] = os.fsencode(image.filename)  # as text, it would have the file hashed, too
-    if image._im is None:
-        earlier = _remember(image, held)
-    elif id(image) in _unloaded and _is_as_in_file(image, _unloaded[id(image)]):
-        earlier = _unloaded[id(image)]
-    else:
-        return State(held | exif, (image.copy(),))
-    return State(earlier.held | exif, (earlier.digest,))
+    attrs = _sorted_without(attributes(image), _IMAGE_INTERNALS)
+    attrs["filename"] = os.fsencode(image.filename)  # a str would make the file part of the key
+
+    is_loaded = image._im is not None
+    if not is_loaded:
+        file_digest = _remember_unloaded(image, attrs).file_digest
+        return State(attrs | exif, extras=(file_digest,))
+
+    unloaded = _unloaded_images.get(id(image))
+    if unloaded is not None and _still_matches_file(image, unloaded):
+        return State(unloaded.attrs | exif, extras=(unloaded.file_digest,))
+    return State(attrs | exif, extras=(image.copy(),))
 
 
-def _remember(image: Any, held: dict[str, Any]) -> _Unloaded:
-    content = _file_content(image.fp)
-    if id(image) not in _unloaded:
-        weakref.finalize(image, _unloaded.pop, id(image), None)
-    copies = {id(value): copy(value) for value in held.values()}  # loading changes some in place
-    copied = {name: copies[id(value)] for name, value in held.items()}
-    _unloaded[id(image)] = _Unloaded(copied, digest([content]), image.filename or content)
-    return _Unloaded(held, *_unloaded[id(image)][1:])
+def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:
+    """Take a snapshot of an image whose pixels are not loaded yet, and keep it while it lives."""
+    content = _read_whole_file(image.fp)
+    if id(image) not in _unloaded_images:
+        weakref.finalize(image, _unloaded_images.pop, id(image), None)
+
+    # Loading changes some values in place, so copy them. A shared value is copied only once.
+    copies_by_id = {id(value): copy(value) for value in attrs.values()}
+    snapshot = _UnloadedImage(
+        attrs={name: copies_by_id[id(value)] for name, value in attrs.items()},
+        file_digest=digest([content]),
+        source=image.filename or content,
+    )
+    _unloaded_images[id(image)] = snapshot
+    return snapshot
 
 
-def _is_as_in_file(image: Any, earlier: _Unloaded) -> bool:
-    source = earlier.source
+def _still_matches_file(image: Any, unloaded: _UnloadedImage) -> bool:
+    """Return whether neither a loaded image nor its file has changed since it was opened."""
+    source = unloaded.source
     try:
         content = source if isinstance(source, bytes) else Path(source).read_bytes()
     except OSError:
         return False
-    if digest([content]) != earlier.digest:
+    if digest([content]) != unloaded.file_digest:
         return False
-    with import_module("PIL.Image").open(io.BytesIO(content)) as twin:
-        twin.load()
-        return bool(twin == image) and _public(attributes(twin)) == _public(attributes(image))
+
+    with import_module("PIL.Image").open(io.BytesIO(content)) as reopened:
+        reopened.load()
+        return bool(reopened == image) and _public_names(reopened) == _public_names(image)
 
 
-def _public(held: dict[str, Any]) -> set[str]:
-    return {name for name in held if not name.startswith("_") and name != "is_animated"}
+def _public_names(image: Any) -> set[str]:
+    names = {name for name in attributes(image) if not name.startswith("_")}
+    return names - {"is_animated"}  # hashing may have cached this one
 
 
-def _file_content(file: Any) -> bytes:
+def _read_whole_file(file: Any) -> bytes:
+    """Return the content of an image's open file, and leave the file's position unchanged."""
     if file is None:
         raise TypeError("the file of the image was closed before its load()")
-    # Other threads may be using the file, so its position stays where it is, if possible.
+
+    # Other threads may be using the file, so avoid seeking if possible.
     if type(file) is io.BytesIO:
         return file.getvalue()
     if type(getattr(file, "raw", file)) is io.FileIO:
-        return system.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)
+        size = os.fstat(file.fileno()).st_size
+        return system.pread(file.fileno(), size, 0)
+
     position = file.tell()
     try:
         file.seek(0)
@@ -383,23 +501,23 @@ def _file_content(file: Any) -> bytes:
         file.seek(position)
 
 
-_READERS: dict[str, Callable[[Any], State]] = {
-    "torch.Module": _module,
-    "sentence_transformers.SentenceTransformer": _sentence_model,
-    "sentence_transformers.SparseEncoder": _sentence_model,
-    "sentence_transformers.Dense": _dense,
-    "spacy.Vocab": _vocabulary,
-    "spacy.Vectors": _word_vectors,
-    "spacy.TransitionSystem": _parser_moves,
-    "onnxruntime.InferenceSession": _onnx_session,
-    "transformers.PreTrainedTokenizerBase": _tokenizer,
-    "tokenizers.Tokenizer": _bare_tokenizer,
-    "sklearn.KDTree": _tree,
-    "sklearn.BallTree": _tree,
-    "scipy.cKDTree": _spatial_tree,
-    "pandas.ExtensionDtype": _dtype,
-    "pyarrow.ParquetFileFragment": _fragment,
-    "polars.Expr": _expression,
-    "polars.LazyFrame": _lazy_frame,
-    "PIL.ImageFile": _image_file,
+_STATE_READERS: dict[str, Callable[[Any], State]] = {
+    "torch.Module": _torch_module_state,
+    "sentence_transformers.SentenceTransformer": _sentence_model_state,
+    "sentence_transformers.SparseEncoder": _sentence_model_state,
+    "sentence_transformers.Dense": _dense_layer_state,
+    "spacy.Vocab": _vocabulary_state,
+    "spacy.Vectors": _word_vectors_state,
+    "spacy.TransitionSystem": _parser_moves_state,
+    "onnxruntime.InferenceSession": _onnx_session_state,
+    "transformers.PreTrainedTokenizerBase": _tokenizer_state,
+    "tokenizers.Tokenizer": _bare_tokenizer_state,
+    "sklearn.KDTree": _sklearn_tree_state,
+    "sklearn.BallTree": _sklearn_tree_state,
+    "scipy.cKDTree": _scipy_tree_state,
+    "pandas.ExtensionDtype": _pandas_dtype_state,
+    "pyarrow.ParquetFileFragment": _parquet_fragment_state,
+    "polars.Expr": _polars_expression_state,
+    "polars.LazyFrame": _lazy_frame_state,
+    "PIL.ImageFile": _image_file_state,
 }

@@ -1,9 +1,9 @@
-"""Recognizes secrets, and decides which of them a key may leave out.
+"""Recognizes passwords and API keys, and decides which of them a cache key may leave out.
 
-The credential of the *program* must not count, or a rotation would discard all results. The
-credential of one of its *users* must count, or that user would get the results of another. A
-credential is the program's if it comes from an environment variable, whose name then counts in
-its place. If a process puts further values into the same variable, those count themselves.
+The credential of the *program* must be left out, or rotating it would discard all results. The
+credential of one of its *users* must be hashed, or that user would get the results of another. A
+credential is the program's if it comes from an environment variable, whose name is then hashed in
+its place. If a process puts further values into the same variable, those are hashed themselves.
 """
 
 from __future__ import annotations
@@ -18,41 +18,46 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import MAX_CLASSES
 
-MAX_VARIABLES: Final = 1024  # whose first credential is remembered; in others, all values count
+MAX_VARIABLES: Final = 1024  # the most variables whose first credential is remembered
 MIN_RANDOM_CHARS: Final = 20  # a shorter credential is treated as guessable
 MIN_EMBEDDED_CHARS: Final = 8  # a shorter secret may occur within other text by chance
 MIN_KEY_CHARS: Final = 16  # letters and digits in a row; with fewer, S3_KEY holds no secret
 
+# Patterns for names.
 _SECRET_NAME = lazy_pattern(
     r"PASS(WORD|WD|PHRASE)|SECRET|CREDENTIAL|(API|ACCESS|PRIVATE|LICEN[CS]E|HMAC)_?KEY"
     r"|(TOKEN|(^|_)(PASS|PAT|JWT|AUTH|COOKIE))(_\d+)?$",
     re.I,
 )
-_SPECIAL_TOKEN = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
-_RANDOM = lazy_pattern(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
-_SETTING = lazy_pattern(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
+_TOKENIZER_SETTING = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
+_AMBIGUOUS_NAME = lazy_pattern(r"(?<!API_)(?<!API)(?<!ACCESS_)(?<!SECRET_)(KEY|TOKEN|AUTH)$", re.I)
 CURSOR = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
 NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
-LOGIN_COOKIE: Final = r"(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)"  # its name
-_AMBIGUOUS_NAME = lazy_pattern(r"(?<!API_)(?<!API)(?<!ACCESS_)(?<!SECRET_)(KEY|TOKEN|AUTH)$", re.I)
-_WORDS = lazy_pattern(r"[A-Za-z_-]+|\d+")
-_UNBROKEN = lazy_pattern(r"[A-Za-z\d+/]{12,}")
+LOGIN_COOKIE: Final = r"(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)"
+
+# Patterns for values.
+_LONG_ALPHANUMERIC = lazy_pattern(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
+_FLAG_OR_NUMBER = lazy_pattern(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # for USE_AUTH
+_WORDS_OR_NUMBER = lazy_pattern(r"[A-Za-z_-]+|\d+")
+_BASE64_RUN = lazy_pattern(r"[A-Za-z\d+/]{12,}")
 _GENERATED = lazy_pattern(r"(?=.*\d)(\d*\D){2}|.{30}")  # mixes digits with letters, or is very long
-_ISSUED = lazy_pattern(rf"(?=.*[\d_-])[\w+=-]{{{MIN_KEY_CHARS},}}|[\w+/=.-]{{100,}}")
+_ISSUED_TOKEN = lazy_pattern(rf"(?=.*[\d_-])[\w+=-]{{{MIN_KEY_CHARS},}}|[\w+/=.-]{{100,}}")
+
+_RawEnvironment = tuple[tuple[Any, Any], ...]  # pairs of name and value, possibly as bytes
 
 _firsts: dict[str, str] = {}  # the first credential in each environment variable
 
 
 def is_secret(name: str, value: str | None) -> bool:
-    """Return whether a named value looks like a credential.
-
-    A variable that is not set is no credential: the function may have used a fallback instead.
-    """
-    if not value or _SETTING().fullmatch(value):
+    """Return whether a named value, such as an environment variable, looks like a credential."""
+    # If the variable is not set, the function may have used a fallback, which affects its result.
+    if not value or _FLAG_OR_NUMBER().fullmatch(value):
         return False
-    if name.upper().endswith("KEY") and _RANDOM().search(value) and not value.islower():
+
+    # A name such as STRIPE_KEY is ambiguous, so the value has to look like a generated key.
+    if name.upper().endswith("KEY") and _LONG_ALPHANUMERIC().search(value) and not value.islower():
         return True
-    return bool(_SECRET_NAME().search(name)) and not _SPECIAL_TOKEN().search(name)
+    return bool(_SECRET_NAME().search(name)) and not _TOKENIZER_SETTING().search(name)
 
 
 @lru_cache(MAX_CLASSES)
@@ -67,7 +72,7 @@ def is_random(name: str, value: str) -> bool:
     """Return whether a named credential looks machine-generated, and too long to guess."""
     if len(value) < MIN_RANDOM_CHARS or "PASS" in name.upper():  # people choose passwords
         return False
-    return any(map(_GENERATED().match, _UNBROKEN().findall(value)))
+    return any(_GENERATED().match(run) for run in _BASE64_RUN().findall(value))
 
 
 def is_first(variable: str, credential: str) -> bool:
@@ -79,74 +84,89 @@ def is_first(variable: str, credential: str) -> bool:
 
 def of_environment() -> Mapping[str, str]:
     """Return the name of each environment variable that holds a credential, by its value."""
-    return _credentials_among(_undecoded_variables())
+    return _variable_names_by_credential(_raw_environment())
 
 
 def reveals_secret(text: str) -> bool:
     """Return whether a text contains the value of a secret environment variable."""
-    for secret in _secrets_among(_undecoded_variables()).values():
+    for secret in _secret_variables(_raw_environment()).values():
         if secret == text or (len(secret) >= MIN_EMBEDDED_CHARS and secret in text):
             return True
     return False
 
 
-def _undecoded_variables() -> tuple[tuple[Any, Any], ...]:
-    # Decoding all variables for each key would take longer than a hit.
+def _raw_environment() -> _RawEnvironment:
+    # Decoding all variables for each key would take longer than a cache hit.
     return tuple(getattr(os.environ, "_data", os.environ).items())
 
 
 @lru_cache(1)
-def _secrets_among(variables: tuple[tuple[Any, Any], ...]) -> Mapping[str, str]:
-    decoded = ((os.fsdecode(name), os.fsdecode(value)) for name, value in variables)
+def _secret_variables(environment: _RawEnvironment) -> Mapping[str, str]:
+    decoded = ((os.fsdecode(name), os.fsdecode(value)) for name, value in environment)
     return {name: value for name, value in decoded if is_secret(name, value)}
 
 
 @lru_cache(1)
-def _credentials_among(variables: tuple[tuple[Any, Any], ...]) -> Mapping[str, str]:
-    decoded = sorted(_secrets_among(variables).items())
+def _variable_names_by_credential(environment: _RawEnvironment) -> Mapping[str, str]:
+    secrets = _secret_variables(environment)
     # If two variables hold the same value, the one with the clearer name comes last, and wins.
-    decoded.sort(key=lambda variable: not _AMBIGUOUS_NAME().search(variable[0]))
-    return {value: name for name, value in decoded if _is_unmistakable(name, value)}
+    names = sorted(secrets, key=lambda name: (not _AMBIGUOUS_NAME().search(name), name))
+    return {secrets[name]: name for name in names if _is_surely_credential(name, secrets[name])}
 
 
-def _is_unmistakable(name: str, value: str) -> bool:
-    """Return whether the value of a secret variable can mean nothing else in a program."""
-    if not may_hold_secret(name.lower().replace("key_id", "key")):
+def _is_surely_credential(name: str, value: str) -> bool:
+    """Return whether the value of a secret environment variable cannot also be ordinary data.
+
+    Only such a value may be masked wherever it occurs. A password such as "postgres" may not.
+    """
+    if not may_hold_secret(name.lower().replace("key_id", "key")):  # as in AWS_ACCESS_KEY_ID
         return False
     if _AMBIGUOUS_NAME().search(name):  # such as SORT_KEY or MASK_TOKEN
-        return bool(_ISSUED().fullmatch(value)) and is_random(name, value)
-    is_prefixed_key = name.upper().endswith("KEY") and not value.isalnum()  # such as ``sk-test``
-    is_word = len(value) < MIN_KEY_CHARS and _WORDS().fullmatch(value) and not is_prefixed_key
-    return not is_word and not os_path.exists(value)
+        return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
+
+    is_prefixed_key = name.upper().endswith("KEY") and not value.isalnum()  # such as "sk-test"
+    is_short_word = len(value) < MIN_KEY_CHARS and _WORDS_OR_NUMBER().fullmatch(value)
+    if is_short_word and not is_prefixed_key:
+        return False
+    return not os_path.exists(value)  # the variable may only name a file with credentials
 
 
 def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) -> str:
-    """Replace a credential of the program by the name of its environment variable.
+    """Replace a credential in a text by the name of the environment variable that it comes from.
 
     Args:
-        text: Any string. A credential is found if it is the last word, as in ``Bearer ...``.
-        variables: The result of `of_environment`.
-        left_out: Receives the credential, under the name of its variable.
+        text: Any string. A credential is found if it is the last word, as in "Bearer <token>".
+        variables: The names of environment variables, by the credential that they hold.
+        left_out: The credential is added to this dict, under the name of its variable.
     """
-    scheme, space, secret = text.rpartition(" ")
-    name = variables.get(secret)
-    if name is None or not is_first(name, secret):
+    prefix, space, last_word = text.rpartition(" ")
+    name = variables.get(last_word)
+    # If the program has changed the variable, it may be switching among its users' accounts.
+    if name is None or not is_first(name, last_word):
         return text
-    left_out[name] = secret
-    return f"{scheme}{space}\0secret {name}"
+
+    left_out[name] = last_word
+    return f"{prefix}{space}\0secret {name}"
 
 
-def masked_attributes(held: dict[str, Any], left_out: dict[str, str]) -> dict[str, Any]:
-    """Apply `masked` to the attributes that `may_hold_secret`, and to the headers in them."""
+def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[str, Any]:
+    """Return a copy of an object's attributes, in which the program's credentials are masked.
+
+    Only attributes such as ``api_key`` and ``headers`` are examined. The credentials that were
+    masked are added to ``left_out``.
+    """
     variables = of_environment()
 
     def mask(value: Any) -> Any:
         return masked(value, variables, left_out) if type(value) is str else value
 
-    found = dict(held)
-    for name in filter(may_hold_secret, held):
-        value = held[name]
-        found[name] = mask(value)
-        if type(value) is dict and any(mask(item) is not item for item in value.values()):
-            found[name] = {header: mask(item) for header, item in value.items()}
-    return found
+    result = dict(attrs)
+    for name, value in attrs.items():
+        if not may_hold_secret(name):
+            continue
+        if type(value) is not dict:
+            result[name] = mask(value)
+        elif any(mask(item) is not item for item in value.values()):
+            # Copy a dict only if necessary, since a copy hides that the dict is shared.
+            result[name] = {header: mask(item) for header, item in value.items()}
+    return result

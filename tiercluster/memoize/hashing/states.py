@@ -1,7 +1,7 @@
-"""The general rule for keys: what an object consists of, if no exact rule knows its class.
+"""Reads the state of arbitrary objects (attributes and other contents), so that they can be hashed.
 
     the user's class    all its attributes, whatever its ``__getstate__`` says
-    a library's class   what the pickle protocol returns, and the attributes that count beside it
+    a library's class   what the pickle protocol returns, and the relevant attributes that it omits
 
 Nothing is pickled or unpickled. See docs/design/keys.md#arguments.
 """
@@ -38,34 +38,36 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.shapes import library_name, registered_shape
 
-from .cache_attributes import Role, names_in_library, roles
+from .cache_attributes import Role, cache_roles, names_in_library
 
-_PROTOCOL = 4  # the next one hands out buffers instead of values
-_ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
-_PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", *_ARGUMENTS)
-_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
-_FORWARDING = ("__class__", "__getattr__", "__setattr__")
+_PICKLE_PROTOCOL = 4  # protocol 5 hands out buffers instead of values
+_NEW_ARGS_METHODS = ("__getnewargs_ex__", "__getnewargs__")
+_PICKLING_METHODS = ("__reduce_ex__", "__reduce__", "__getstate__", *_NEW_ARGS_METHODS)
+_PICKLE_HEADERS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _RECORD_PACKAGES = frozenset(("builtins", "abc", "collections", "types", "typing"))
-_RECORD_NATIVES = (object, tuple, dict, defaultdict, OrderedDict, SimpleNamespace)
-_CODE = (FunctionType, MethodType, partial)
+_RECORD_NATIVE_BASES = (object, tuple, dict, defaultdict, OrderedDict, SimpleNamespace)
+_FUNCTION_TYPES = (FunctionType, MethodType, partial)
+_OS_RESOURCE_MODULES = ("mmap", "_socket", "_io")
+_WRAPT_CLASSES = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 
 
 class State(NamedTuple):
     """The components of an object from which its fingerprint is computed.
 
     Attributes:
-        held: The attributes, by name.
-        rest: The other components, such as items or constructor arguments.
-        is_direct: The state cannot change unless the object's attributes do.
+        attrs: The attributes, by name.
+        extras: The other components, such as items or constructor arguments.
+        is_direct: The state was read from the object itself, not computed by a method such as
+            ``__reduce__``. So it cannot change unless the object's attributes or items do.
         paths: The paths that the object holds in another form than as strings.
-        omitted: The names in ``held`` that the object's pickle leaves out.
+        unpickled_names: The names in ``attrs`` that the object's pickle leaves out.
     """
 
-    held: dict[str, Any]
-    rest: tuple[Any, ...] = ()
+    attrs: dict[str, Any]
+    extras: tuple[Any, ...] = ()
     is_direct: bool = False
     paths: tuple[str, ...] = ()
-    omitted: Collection[str] = ()
+    unpickled_names: Collection[str] = ()
 
 
 def state_of(value: Any) -> State:
@@ -75,58 +77,151 @@ def state_of(value: Any) -> State:
         TypeError: Some state cannot be read. The object's own methods may raise any error.
     """
     kind: type = type(value)
-    base = native_base(kind)
-    if base in _CONTENTS:
-        return State(_attributes(value), (_CONTENTS[base](value),), is_direct=True)
+    base = native_base(kind)  # the nearest base class that is implemented in C
+    if base in _CONTENT_READERS:  # a subclass of list, dict, str or the like
+        attrs = _attributes(value)
+        contents = _CONTENT_READERS[base](value)
+        return State(attrs, extras=(contents,), is_direct=True)
     if hasattr(base, "__next__"):
         raise TypeError(f"a {kind.__qualname__} cannot be read without consuming it")
-    if base is object and is_user_code(kind) and _is_made_of_arguments(kind):
-        return _immutable(value)
-    if _has_no_room(base) and (is_user_code(kind) or not _is_pickled_its_own_way(kind)):
-        return State(_nonempty_attributes(value), is_direct=True)
-    state = _reduced(value)
-    if base.__module__ == "pandas._libs.tslibs.offsets":
-        return State(state.held, (*state.rest, calendar_of(value)))
+
+    if base is object and is_user_code(kind) and _is_immutable_class(kind):
+        return _state_of_immutable(value)
+
+    # The user's ``__getstate__`` is ignored, because it may omit attributes that affect results.
+    if _has_no_native_data(base) and (is_user_code(kind) or not _customizes_pickling(kind)):
+        return _state_from_attributes(value)
+
+    state = _state_from_pickle_protocol(value)
+    if base.__module__ == "pandas._libs.tslibs.offsets":  # their pickle omits the holiday calendar
+        return State(state.attrs, extras=(*state.extras, calendar_of(value)))
     return state
 
 
+def states_of_records(records: list[Any]) -> tuple[list[dict[str, Any]], list[Any]]:
+    """Return the `State.attrs` of many records of one class, and their `State.extras`, if any."""
+    kind: type = type(records[0])
+    if is_user_code(kind) and native_base(kind) is object and not _is_immutable_class(kind):
+        return attributes_of_each(kind, records), []
+
+    states = list(map(state_of, records))
+    return [state.attrs for state in states], [state.extras for state in states]
+
+
+def peek_attribute(value: Any, name: str, default: Any = None) -> Any:
+    """Get an attribute without ``__getattr__``, which may load the object or call a service."""
+    kind: Any = type(value)
+    try:
+        return kind.__getattribute__(value, name)
+    except AttributeError:
+        return default
+
+
+def without_wraps_metadata(attrs: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the name, docstring and other metadata that `functools.wraps` has copied."""
+    if "__wrapped__" in attrs:
+        return {name: value for name, value in attrs.items() if name not in WRAPPER_ASSIGNMENTS}
+    return attrs
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    """Return an object's attributes, without those that never belong in its hash."""
+    attrs = without_wraps_metadata(attributes(value))
+    kind: type = type(value)
+    if _customizes_pickling(kind) and is_user_code(kind):
+        # Thread-local data cannot be pickled, so the class cannot regard it as state.
+        return {name: part for name, part in attrs.items() if type(part) is not threading.local}
+    return attrs
+
+
+def _state_from_attributes(value: Any) -> State:
+    attrs = _attributes(value)
+    if not attrs and is_proxy(type(value)):
+        raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
+    return State(attrs, is_direct=True)
+
+
+def _state_of_immutable(value: Any) -> State:
+    """Return the state of an immutable object, such as a SymPy expression.
+
+    The state consists of the arguments of ``__new__`` and the attributes. Private slots are left
+    out, since they follow from the arguments, or are filled in later, like a cached hash.
+    """
+    kind: type = type(value)
+    instance_dict = vars(value) if kind.__dictoffset__ else {}
+    attrs = {
+        name: attribute
+        for name, attribute in attributes(value).items()
+        if not name.startswith("_") or name in instance_dict
+    }
+    return State(attrs, extras=(_new_arguments(kind, value),), is_direct=True)
+
+
+def _new_arguments(kind: type, value: Any) -> Any:
+    """Return the arguments that pickle would pass to ``__new__`` to recreate an object."""
+    for method in _NEW_ARGS_METHODS:
+        if _overrides(kind, method):
+            return getattr(kind, method)(value)
+    return ()
+
+
+# --- kinds of classes -----------------------------------------------------------------------------
+
+
 def is_record(kind: type) -> bool:
-    """Return whether a class holds plain data, so that no special hashing rule applies."""
-    if any(_overrides(kind, name) for name in ("__cache_key__", "__call__", "__class__")):
+    """Return whether a class holds only plain data, as a dataclass or a named tuple does."""
+    has_special_rule = any(
+        _overrides(kind, method) for method in ("__cache_key__", "__call__", "__class__")
+    )
+    if has_special_rule or registered_shape(kind):
         return False
-    if registered_shape(kind) or kind in (dict, tuple) or native_base(kind) not in _RECORD_NATIVES:
+    if kind in (dict, tuple) or native_base(kind) not in _RECORD_NATIVE_BASES:
         return False
     if derives_from(kind, "pydantic.main:BaseModel"):
         return True
     if native_base(kind) is object and not is_user_code(kind):
         return False
-    packages = {package_of(base) for base in kind.__mro__ if not is_user_code(base)}
-    return packages <= _RECORD_PACKAGES
 
-
-def states_of(records: list[Any]) -> tuple[list[dict[str, Any]], list[Any]]:
-    """Return the `State.held` of records of one class, and their `State.rest` if they have any."""
-    kind: type = type(records[0])
-    if is_user_code(kind) and native_base(kind) is object and not _is_made_of_arguments(kind):
-        return attributes_of_each(kind, records), []
-    states = list(map(state_of, records))
-    return [state.held for state in states], [state.rest for state in states]
+    # A base class from any other package may give the object more than plain data.
+    base_packages = {package_of(base) for base in kind.__mro__ if not is_user_code(base)}
+    return base_packages <= _RECORD_PACKAGES
 
 
 def is_compared_by_identity(kind: Any) -> bool:
     return kind.__eq__ is object.__eq__
 
 
+def is_sentinel_class(kind: type) -> bool:
+    """Return whether a class is compared by identity and has no behavior, like `object`."""
+    names = [name for base in kind.__mro__[:-1] for name in vars(base)]
+    has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
+    return is_compared_by_identity(kind) and not has_behavior
+
+
 def is_proxy(kind: type) -> bool:
     """Return whether a library's class forwards to outside state, such as the current request."""
-    return _forwards(kind) and not (is_standard(kind) or is_user_code(kind))
+    return _looks_like_proxy(kind) and not (is_standard(kind) or is_user_code(kind))
 
 
 @lru_cache(MAX_CLASSES)
-def _forwards(kind: type) -> bool:
-    held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
-    forwards = "__class__" in held or held >= {"__getattr__", "__setattr__"}
-    return forwards or kind.__name__.endswith("Proxy")
+def _looks_like_proxy(kind: type) -> bool:
+    forwards_attributes = _overrides(kind, "__getattr__") and _overrides(kind, "__setattr__")
+    return forwards_attributes or _overrides(kind, "__class__") or kind.__name__.endswith("Proxy")
+
+
+@lru_cache(MAX_CLASSES)
+def spoofs_class(kind: type) -> bool:
+    """Return whether a class's objects are proxies that report another class as their own.
+
+    Even `isinstance` would make a lazy proxy load its target. wrapt's wrappers are exempt, since
+    they are never lazy.
+    """
+    return _overrides(kind, "__class__") and not is_wrapt_wrapper(kind)
+
+
+def is_wrapt_wrapper(kind: type) -> bool:
+    """Return whether a class is one of the function wrappers of the library wrapt."""
+    return any(base.__name__ in _WRAPT_CLASSES for base in kind.__mro__)
 
 
 @lru_cache(MAX_CLASSES)
@@ -141,113 +236,140 @@ def has_base(kind: type, pattern: str) -> bool:
     return any(re.fullmatch(pattern, f"{module_of(base)}.{base.__name__}") for base in kind.__mro__)
 
 
-def without_notes(held: dict[str, Any]) -> dict[str, Any]:
-    """Leave out the docstring and other notes that `functools.wraps` has copied to an object."""
-    if "__wrapped__" in held:
-        return {name: value for name, value in held.items() if name not in WRAPPER_ASSIGNMENTS}
-    return held
+def find_singletons(kind: type) -> dict[str, Any]:
+    """Return the instances of a library's class that are globals of its module, by full name.
 
+    An example is ``polars.col``. The name of such an object is enough to identify it.
+    """
+    module = module_of(kind)
+    if is_user_code(kind) or module == "builtins":
+        return {}
 
-def _attributes(value: Any) -> dict[str, Any]:
-    held = without_notes(attributes(value))
-    kind: type = type(value)
-    if _is_pickled_its_own_way(kind) and is_user_code(kind):  # no pickle holds these
-        return {name: part for name, part in held.items() if type(part) is not threading.local}
-    return held
+    # The program may fill a mutable object with its settings, or a proxy such as Abseil's flags.
+    is_mutable = kind.__hash__ is None
+    if is_mutable or is_proxy(kind):
+        return {}
 
-
-def _nonempty_attributes(value: Any) -> dict[str, Any]:
-    held = _attributes(value)
-    if not held and is_proxy(type(value)):
-        raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
-    return held
+    module_globals = globals_in(sys.modules.get(module)).copy()
+    return {
+        f"{module}.{name}": value for name, value in module_globals.items() if type(value) is kind
+    }
 
 
 @lru_cache(MAX_CLASSES)
-def _is_made_of_arguments(kind: Any) -> bool:
+def _is_immutable_class(kind: Any) -> bool:
+    """Return whether a class's objects are hashed by value and built by ``__new__``."""
     is_hashed_by_value = not is_compared_by_identity(kind) and kind.__hash__ is not None
-    return is_hashed_by_value and any(_overrides(kind, name) for name in _ARGUMENTS)
+    return is_hashed_by_value and any(_overrides(kind, name) for name in _NEW_ARGS_METHODS)
 
 
-def _immutable(value: Any) -> State:
-    """Return the state of an immutable object, such as a SymPy expression.
-
-    Such an object is built by ``__new__`` and hashed by value. Its private slots are left out: they
-    follow from its arguments, or are filled in later, like its hash.
-    """
-    kind: type = type(value)
-    loose = vars(value) if kind.__dictoffset__ else {}
-    own = attributes(value)
-    held = {name: own[name] for name in own if name[0] != "_" or name in loose}
-    return State(held, (_arguments(kind, value),), is_direct=True)
-
-
-def _arguments(kind: type, value: Any) -> Any:
-    getters = [name for name in _ARGUMENTS if _overrides(kind, name)]
-    return getattr(kind, getters[0])(value) if getters else ()
-
-
-def _has_no_room(base: type) -> bool:
-    """Return whether a native class stores no data beyond that of `object`."""
+def _has_no_native_data(base: type) -> bool:
+    """Return whether a class that is implemented in C stores no data beyond that of `object`."""
     return base.__basicsize__ == object.__basicsize__ and not base.__itemsize__
+
+
+def _overrides(kind: type, method: str) -> bool:
+    """Return whether a class, or any of its bases other than `object`, defines a method."""
+    # Hot path: this runs several times for each object, so the loop runs in C.
+    namespaces = map(vars, kind.__mro__[:-1])
+    return any(map(contains, namespaces, repeat(method)))
 
 
 # --- the pickle protocol --------------------------------------------------------------------------
 
 
-def _overrides(kind: type, method: str) -> bool:
-    return any(map(contains, map(vars, kind.__mro__[:-1]), repeat(method)))
+class _Reduction(NamedTuple):
+    """The tuple that ``__reduce__`` returns, as the documentation of `pickle` describes it."""
+
+    constructor: Any = None
+    arguments: Any = None
+    state: Any = None
+    list_items: Any = None
+    dict_items: Any = None
 
 
 @lru_cache(MAX_CLASSES)
-def _is_pickled_its_own_way(kind: type) -> bool:
-    return kind in copyreg.dispatch_table or any(_overrides(kind, name) for name in _PICKLING)
+def _customizes_pickling(kind: type) -> bool:
+    if kind in copyreg.dispatch_table:
+        return True
+    return any(_overrides(kind, name) for name in _PICKLING_METHODS)
 
 
-def _reduced(value: Any) -> State:
-    """Return an object's state through the pickle protocol, ignoring the user's overrides."""
-    kind: type = type(value)
-    base = native_base(kind)
-    derived = (parent for parent in kind.__mro__ if issubclass(parent, base))
-    theirs: Any = next(parent for parent in derived if not is_user_code(parent))
-    if not _is_pickled_its_own_way(theirs):
+def _state_from_pickle_protocol(value: Any) -> State:
+    """Return an object's state from ``__reduce__``, ignoring overrides in the user's subclasses."""
+    base = native_base(type(value))
+    library_class = _nearest_library_class(type(value))
+    if not _customizes_pickling(library_class):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")
-    reduction = _reduction(theirs, value)
-    if isinstance(reduction, str):
-        return _constant(value, reduction)
-    make, arguments, state, items, pairs = (*reduction, None, None, None)[:5]
-    if _has_no_room(base) and any(map(_is_pickle, (*(arguments or ()), state))):
+
+    reduced = _reduce(library_class, value)
+    if isinstance(reduced, str):  # pickle would store only the name of a global
+        return _state_of_global(value, name=reduced)
+    reduction = _Reduction(*reduced[: len(_Reduction._fields)])
+
+    # A nested pickle differs among processes, so the object's attributes are used instead.
+    parts = [*(reduction.arguments or ()), reduction.state]
+    if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
         return State(_attributes(value), is_direct=True)
-    if state is None and items is None and pairs is None:
-        _check_no_handle(value)
-    kept, unnamed = _split(state, value)
-    if type(kept.get("__dict__")) is dict:  # as in the state of a pydantic model
-        kept = kept | {"__dict__": _without_private_caches(theirs, kept["__dict__"])}
-    rest = make, arguments, unnamed, list(items or ()), list(pairs or ())
-    omitted = _omitted(value, kept)
-    return State(without_notes(kept | omitted), rest, omitted=omitted.keys())
+
+    if reduction.state is None and reduction.list_items is None and reduction.dict_items is None:
+        _refuse_if_holds_os_resource(value)
+    return _state_from_reduction(value, library_class, reduction)
 
 
-def _split(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
+def _nearest_library_class(kind: type) -> type:
+    """Return the class itself, or its nearest base, that the user has not written. Skip mixins."""
+    base = native_base(kind)
+    return next(
+        parent for parent in kind.__mro__ if issubclass(parent, base) and not is_user_code(parent)
+    )
+
+
+def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction) -> State:
+    """Combine the result of ``__reduce__`` with the relevant attributes that it leaves out."""
+    pickled_attrs, other_state = _split_pickled_state(reduction.state, value)
+    if type(pickled_attrs.get("__dict__")) is dict:  # as in the state of a pydantic model
+        fields = _without_private_caches(library_class, pickled_attrs["__dict__"])
+        pickled_attrs = pickled_attrs | {"__dict__": fields}
+
+    extras = (
+        reduction.constructor,
+        reduction.arguments,
+        other_state,
+        list(reduction.list_items or ()),
+        list(reduction.dict_items or ()),
+    )
+    unpickled_attrs = _relevant_unpickled_attributes(value, pickled_attrs)
+    attrs = without_wraps_metadata(pickled_attrs | unpickled_attrs)
+    return State(attrs, extras, unpickled_names=unpickled_attrs.keys())
+
+
+def _split_pickled_state(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
     """Separate the named attributes in the state of an object's pickle from the remainder."""
     if type(state) is dict and all(type(name) is str for name in state):
         return state, None
+
+    # Cython's state is a tuple of the native fields, followed by the object's ``__dict__``.
     if type(state) is tuple and state and type(value).__dictoffset__ and state[-1] is vars(value):
-        return state[-1], state[:-1]  # Cython puts the attributes behind the native fields
+        return state[-1], state[:-1]
     return {}, state
 
 
-def _without_private_caches(kind: type, held: dict[str, Any]) -> dict[str, Any]:
+def _without_private_caches(kind: type, attrs: dict[str, Any]) -> dict[str, Any]:
     """Leave out the private cached properties of a library's class, which no program assigns."""
-    special = roles(kind, tuple(held))
-    caches = [name for name in special if special[name] is Role.PROPERTY and name[0] == "_"]
-    return {name: value for name, value in held.items() if name not in caches} if caches else held
+    private_caches = [
+        name
+        for name, role in cache_roles(kind, tuple(attrs)).items()
+        if role is Role.PROPERTY and name.startswith("_")
+    ]
+    if not private_caches:
+        return attrs
+    return {name: value for name, value in attrs.items() if name not in private_caches}
 
 
-def _is_pickle(part: Any) -> bool:
-    """Return whether a value is a nested pickle, which is opaque and differs among processes."""
-    return type(part) is bytes and part.startswith(_PICKLE_STARTS) and part.endswith(b".")
+def _is_pickle_data(part: Any) -> bool:
+    return type(part) is bytes and part.startswith(_PICKLE_HEADERS) and part.endswith(b".")
 
 
 def reducer_of(kind: type) -> Callable[[Any], Any] | None:
@@ -257,78 +379,90 @@ def reducer_of(kind: type) -> Callable[[Any], Any] | None:
     return copyreg.dispatch_table.get(kind)
 
 
-def _reduction(kind: Any, value: Any) -> Any:
-    """Return the result of ``__reduce_ex__`` as the library's class ``kind`` defines it.
+def _reduce(library_class: Any, value: Any) -> Any:
+    """Return the result of ``value.__reduce_ex__()`` as ``library_class`` would compute it.
 
     `object.__reduce_ex__` is avoided, because it would call the overrides of the user's subclass.
     """
-    if registered := reducer_of(kind):
-        return registered(value)
-    has_reduce = _overrides(kind, "__reduce__")
-    if _overrides(kind, "__reduce_ex__") and (type(value) is kind or not has_reduce):
-        return kind.__reduce_ex__(value, _PROTOCOL)
+    registered_reducer = reducer_of(library_class)
+    if registered_reducer:
+        return registered_reducer(value)
+
+    has_reduce = _overrides(library_class, "__reduce__")
+    # A library's ``__reduce_ex__`` often just calls ``__reduce__``, which a subclass may override.
+    may_call_override = has_reduce and type(value) is not library_class
+    if _overrides(library_class, "__reduce_ex__") and not may_call_override:
+        return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
     if has_reduce:
-        return kind.__reduce__(value)
-    state = kind.__getstate__(value) if _overrides(kind, "__getstate__") else attributes(value)
-    return kind, _arguments(kind, value), state
+        return library_class.__reduce__(value)
+
+    if _overrides(library_class, "__getstate__"):
+        state = library_class.__getstate__(value)
+    else:
+        state = attributes(value)
+    return library_class, _new_arguments(library_class, value), state
 
 
-def _constant(value: Any, name: str) -> State:
+def _state_of_global(value: Any, name: str) -> State:
     """Return the state of an object that is pickled by name, such as ``pandas.NA``.
 
     Raises:
         TypeError: The object is not a library's constant, so its name does not identify it.
     """
     kind: type = type(value)
-    homes = (module_of(kind), package_of(kind))
-    is_there = any(globals_in(sys.modules.get(home)).get(name) is value for home in homes)
-    if not is_there or attributes(value):
+    modules = [sys.modules.get(module_of(kind)), sys.modules.get(package_of(kind))]
+    is_exported = any(globals_in(module).get(name) is value for module in modules)
+    if not is_exported or attributes(value):
         raise TypeError(f"a {kind.__qualname__} is pickled as a mere name")
-    return State({}, (name,))
+    return State({}, extras=(name,))
 
 
-def _check_no_handle(value: Any) -> None:
+def _refuse_if_holds_os_resource(value: Any) -> None:
     """Raise TypeError if an object holds a file, a socket or a memory map.
 
-    A pickle without state may only say where to find the data again, as that of shared memory does.
+    The pickle of such an object, like that of shared memory, only says where to find the data.
     """
     for attribute in attributes(value).values():
         kind: type = type(attribute)
-        base = native_base(kind)
-        if module_of(base) in ("mmap", "_socket", "_io"):
+        if module_of(native_base(kind)) in _OS_RESOURCE_MODULES:
             raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
 
 
-def _omitted(value: Any, kept: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the attributes that belong in the fingerprint although the pickle leaves them out."""
+def _relevant_unpickled_attributes(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes that belong in an object's hash although its pickle omits them."""
     kind: type = type(value)
-    others = {name: attribute for name, attribute in attributes(value).items() if name not in kept}
-    if is_user_code(kind) or not others:
-        return others
-    known = names_in_library(kind)
+    omitted = {name: part for name, part in attributes(value).items() if name not in pickled}
+    if is_user_code(kind) or not omitted:
+        return omitted
+
+    # An attribute whose name the library never mentions was added by the application.
+    library_names = names_in_library(kind)
     return {
         name: attribute
-        for name, attribute in others.items()
-        if name not in known or _counts(kind, name, attribute)
+        for name, attribute in omitted.items()
+        if name not in library_names or _may_affect_results(kind, name, attribute)
     }
 
 
-def _counts(owner: type, name: str, value: Any) -> bool:
-    """Return whether to hash an attribute that a library deliberately omits from its pickle.
-
-    A function is hashed, since the pickle may have only its name. A connection pool is not, since
-    the library recreates it. A table's private attributes are hashed too: a table gets here only
-    because the rule for tables has found an unexpected attribute.
-    """
+def _may_affect_results(owner: type, name: str, value: Any) -> bool:
+    """Return whether to hash an attribute that the library's class ``owner`` does not pickle."""
     kind: type = type(value)
-    if kind in _CODE:
-        return True
+    if kind in _FUNCTION_TYPES:
+        return True  # the pickle may have only the function's name
+
+    # The library recreates objects such as connection pools after unpickling.
     is_machinery = is_compared_by_identity(kind) and not is_user_code(kind) and value is not None
-    return not is_machinery and (not name.startswith("_") or bool(library_name(owner)))
+    if is_machinery:
+        return False
+
+    # Arrays and data frames get here only if they have an unexpected attribute, which may be
+    # a private one.
+    is_table = bool(library_name(owner))
+    return is_table or not name.startswith("_")
 
 
 # How to read each built-in type. These call the base's methods, as an override could hide state.
-_CONTENTS: dict[type, Callable[[Any], Any]] = {
+_CONTENT_READERS: dict[type, Callable[[Any], Any]] = {
     SimpleNamespace: lambda value: None,
     int: int.__int__,
     float: float.__float__,
@@ -355,12 +489,3 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
         map(type, ({}.keys(), {}.values(), {}.items())), lambda value: (list(value), value.mapping)
     ),
 }
-
-
-def peek_attribute(value: Any, name: str, default: Any = None) -> Any:
-    """Get an attribute without ``__getattr__``, which may load the object or call a service."""
-    kind: Any = type(value)
-    try:
-        return kind.__getattribute__(value, name)
-    except AttributeError:
-        return default

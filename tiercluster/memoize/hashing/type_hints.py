@@ -1,20 +1,17 @@
-"""Hints."""
+"""Breaks type hints such as ``Box[int]`` down into plain values that can be hashed."""
 
 from __future__ import annotations
 
 import sys
-from typing import Any, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
-from tiercluster.values.classes import (
-    attributes,
-    module_of,
-)
+from tiercluster.values.classes import attributes, module_of
 
-# Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
-_PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
-TYPING_MODULES = ("typing", "typing_extensions")
-# What defines each form of typing apart from its name, which many in one module may share.
-_DEFINITIONS = {
+TYPING_MODULES: Final = ("typing", "typing_extensions")
+
+_DEFINING_MODULES = (*TYPING_MODULES, "annotationlib")
+# What defines each of these forms apart from its name, which many in one module may share.
+_DEFINING_ATTRIBUTES = {
     "TypeVar": ("__bound__", "__constraints__", "__default__"),
     "ParamSpec": ("__bound__", "__default__"),
     "TypeVarTuple": ("__default__",),
@@ -22,35 +19,61 @@ _DEFINITIONS = {
     "TypeAliasType": ("__value__", "__type_params__"),
     "ForwardRef": ("__forward_arg__", "__forward_module__"),
 }
+# The module and name of the class that holds the `pattern` or `max_digits` of a pydantic `Field`.
+# It is a local class, and does not support `==`.
+_PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 
 
-def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
-    """Decompose a type hint such as ``Box[int]`` into values that have fingerprints.
-
-    This gives instances of ``Box[int]`` and ``Box[str]`` different keys.
+def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
+    """Convert a type hint to nested tuples, so that ``Box[int]`` and ``Box[str]`` hash differently.
 
     Args:
-        hint: The hint. An unknown form is returned whole, to be hashed or refused like any object.
-        within: The ids of the enclosing definitions, to which a recursive alias refers.
+        hint: The type hint. Anything that is not recognized, such as a class, is returned as it is.
+        enclosing_ids: The ids of the aliases that are being expanded, to stop at a recursive alias.
     """
-    if id(hint) in within:
-        return ("again", within.index(id(hint)))
-    form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
-    if (origin := get_origin(hint)) is not None and origin is not hint:
-        kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
-        return (kind, form, type_structure([origin, *get_args(hint)], within))
-    if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return (form, *(type_structure(part, within) for part in hint))
+    if id(hint) in enclosing_ids:
+        return ("again", enclosing_ids.index(id(hint)))
+
+    hint_type_name = type(hint).__name__  # only this tells ``Tuple`` from ``Tuple[()]``
+    origin = get_origin(hint)
+    if origin is not None and origin is not hint:
+        is_unpacked = getattr(hint, "__unpacked__", False)  # as in ``*tuple[int]``
+        parts = type_structure([origin, *get_args(hint)], enclosing_ids)
+        return ("unpacked" if is_unpacked else "generic", hint_type_name, parts)
+
+    if type(hint) in (list, tuple):  # such as the parameters of a `Callable`
+        parts = [type_structure(part, enclosing_ids) for part in hint]
+        return (hint_type_name, *parts)
+
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
-    if module_of(type(hint)) in (*TYPING_MODULES, "annotationlib") and form in _DEFINITIONS:
-        held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
-        return (form, module_of(hint), repr(hint), type_structure(held, (*within, id(hint))))
-    if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
+    if module_of(type(hint)) in _DEFINING_MODULES and hint_type_name in _DEFINING_ATTRIBUTES:
+        return _definition_structure(hint, enclosing_ids)
+    return _pydantic_structure(hint)
+
+
+def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[Any, ...]:
+    """Break down a named definition, such as a `TypeVar`, a `NewType` or a type alias."""
+    type_name = type(hint).__name__
+    defining = [
+        (name, getattr(hint, name))
+        for name in _DEFINING_ATTRIBUTES[type_name]
+        if hasattr(hint, name)  # some exist only in newer versions of Python
+    ]
+    structure = type_structure(defining, (*enclosing_ids, id(hint)))
+    return (type_name, module_of(hint), repr(hint), structure)
+
+
+def _pydantic_structure(hint: Any) -> Any:
+    """Break down a pydantic ``Field(...)`` or its constraints. Return anything else unchanged."""
+    kind = type(hint)
+    if module_of(kind) == "pydantic.fields":
         unset = sys.modules["pydantic_core"].PydanticUndefined
-        given = {name: part for name, part in attributes(hint).items() if part is not unset}
-        return ("field", given | {"metadata": type_structure(given.get("metadata"))})
-    if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
+        options = {name: value for name, value in attributes(hint).items() if value is not unset}
+        options["metadata"] = type_structure(options.get("metadata"))
+        return ("field", options)
+
+    if (module_of(kind), kind.__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
     return hint
 
@@ -59,5 +82,6 @@ def _is_typing_constant(hint: object) -> bool:
     """Return whether a hint is a singleton that its name identifies, such as `Union`."""
     if module_of(type(hint)) not in TYPING_MODULES and type(hint).__name__ != "NoDefaultType":
         return False
+
     module, _, name = repr(hint).partition(".")
     return module in TYPING_MODULES and getattr(sys.modules.get(module), name, None) is hint

@@ -1,0 +1,117 @@
+"""Identifies functions, and the objects that libraries' decorators wrap them in, for hashing."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from contextlib import suppress
+from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, MethodType
+from typing import Any
+
+from tiercluster.common.patching import unpatched
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.origins import globals_in, is_user_code, module_name
+from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES
+from tiercluster.values.classes import module_of, native_base
+
+from .states import State, is_wrapt_wrapper, peek_attribute, state_of
+
+# The attributes in which decorators' objects keep the function that they wrap.
+_WRAPPED_ATTRIBUTES = ("__wrapped__", "py_func", "pyfunc")
+_UFUNC_MODULES = ("numpy", "scipy.special")
+
+
+def function_name(function: FunctionType) -> str:
+    """Return a function's name for use in a key. A lambda's name includes a hash of its code."""
+    code = function.__code__
+    name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
+    if code.co_name == "<lambda>":
+        return f"{name} {analyze(code).digest.hex()[:8]}"
+    return name
+
+
+def is_library_closure(function: FunctionType) -> bool:
+    """Return whether a function is a closure that a library has made for its own use."""
+    wraps_another_function = "__wrapped__" in vars(function)
+    return bool(function.__closure__) and not wraps_another_function and not is_user_code(function)
+
+
+def exported_name(value: Any) -> str | None:
+    """Return the name under which a library exports a callable, such as "numpy.mean".
+
+    Return None for the user's own code, and for a callable that cannot be looked up by its name.
+    """
+    kind = type(value)
+    definition = value if kind is FunctionType else kind
+    if kind is MethodType or is_user_code(definition):
+        return None
+
+    # Functions such as `os.path.exists` are native on Windows, but must have the same name there.
+    if kind is BuiltinFunctionType and value in NATIVE_TESTS:
+        return f"genericpath.{NATIVE_TESTS[value]}"
+
+    name = peek_attribute(value, "__qualname__", default=peek_attribute(value, "__name__"))
+    if not isinstance(name, str):
+        return None
+
+    # A ufunc does not know its module.
+    candidates = _UFUNC_MODULES if kind.__name__ == "ufunc" else (module_of(value),)
+    for candidate in candidates:
+        module = sys.modules.get(candidate)
+        if module is not None and _look_up(module, str(name)) is value and not is_user_code(module):
+            return f"{POSIX_NAMES.get(candidate, candidate)}.{name}"
+    return None
+
+
+def _look_up(module: Any, qualified_name: str) -> Any:
+    """Return the function at a dotted name in a module, or None, without running any code."""
+    target = module
+    for attribute in qualified_name.split("."):
+        namespace = globals_in(target) or peek_attribute(target, "__dict__", default={})
+        target = namespace.get(attribute)
+
+    if type(target) in (classmethod, staticmethod):
+        target = target.__func__
+    return unpatched(target)
+
+
+def find_wrapped_function(wrapper: Any) -> Any:
+    """Return the function inside a library's wrapper, such as `numpy.vectorize`, or None."""
+    kind: type = type(wrapper)
+    # A function wrapper may pose as a function or method. Posing as anything else marks a proxy.
+    if is_user_code(kind) or wrapper.__class__ not in (kind, FunctionType, MethodType):
+        return None
+    if module_of(kind) == "joblib.memory":
+        return wrapper.func
+
+    # `hasattr(wrapper, ...)` is avoided, since an RPC client pretends to have every attribute.
+    instance_dict = peek_attribute(wrapper, "__dict__", default=())
+    for name in _WRAPPED_ATTRIBUTES:
+        if name in instance_dict or hasattr(kind, name):
+            candidate = getattr(wrapper, name)
+            if callable(candidate):
+                return candidate
+
+    if kind.__name__ == "ufunc":  # only the garbage collector can see its Python function
+        return next(filter(callable, gc.get_referents(wrapper)), None)
+    return None
+
+
+def wrapper_state(wrapper: Any) -> State:
+    """Return the options of a decorator's object, from its pickle or else from its attributes."""
+    kind: type = type(wrapper)
+    if module_of(kind) == "joblib.memory":
+        return State({})  # its options only say where results are stored
+
+    if not is_wrapt_wrapper(kind):
+        with suppress(Exception):  # its pickling methods may raise anything
+            return state_of(wrapper)
+
+    # Fall back to the public properties of its C base class, and its public instance attributes.
+    attrs = {
+        name: peek_attribute(wrapper, name)
+        for name, member in vars(native_base(kind)).items()
+        if type(member) is GetSetDescriptorType
+    }
+    attrs |= peek_attribute(wrapper, "__dict__", default={})
+    return State({name: value for name, value in attrs.items() if not name.startswith("_")})
