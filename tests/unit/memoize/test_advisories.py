@@ -99,7 +99,7 @@ def test_a_batch_reports_the_upgrade_of_its_older_items(project: Project, caplog
 
 def test_a_hit_neither_imports_nor_searches(project: Project, monkeypatch: Patch) -> None:
     installed(project, 1, LAZY).f()
-    monkeypatch.delattr(libraries, "_owners")
+    monkeypatch.delattr(libraries, "_find_distributions")
     assert installed(project, 2, LAZY).f() == 1
     assert "scoring" not in sys.modules
 

@@ -238,7 +238,7 @@ def test_a_known_value_is_not_hashed_again(
     value = make()
     first = key(value)
     monkeypatch.delattr(digests, "blake3")
-    monkeypatch.delattr(columns, "digest_of_leaves")
+    monkeypatch.delattr(columns, "digest_of_primitives")
     assert key(value) == first
 
 

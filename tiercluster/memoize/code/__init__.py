@@ -6,4 +6,5 @@ path_uses    which of them are only the start of a path
 libraries    the version of an installed library
 origins      whether code is the user's or a library's
 projects     the project that a script belongs to
+writes       what a function writes to, and whether it checks first
 """

@@ -1,4 +1,4 @@
-"""What a code object does, and which variables it uses, read from its bytecode.
+"""Analyzes the bytecode of a function: its hash, and the variables, imports and strings it uses.
 
 The source is not consulted: it may have been edited since it was imported, or not exist.
 """
@@ -8,13 +8,12 @@ from __future__ import annotations
 import dis
 import inspect
 import marshal
-import math
 import re
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
 from functools import lru_cache
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
@@ -24,29 +23,33 @@ MAX_CODES: Final = 4096  # code objects whose analysis is cached
 ITEM: Final = "[]"  # a subscript in the path of a `Use`
 PARAMETER: Final = "\x01"  # precedes a parameter's name in a field of an f-string template
 
-_FLAGS = (
+_HASHED_FLAGS = (
     inspect.CO_VARARGS
     | inspect.CO_VARKEYWORDS
     | inspect.CO_GENERATOR
     | inspect.CO_COROUTINE
     | inspect.CO_ASYNC_GENERATOR
 )
-_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
-_NAMED = frozenset((*dis.hasname, *dis.haslocal, *dis.hasfree))
+_JUMP_OPCODES = frozenset((*dis.hasjrel, *dis.hasjabs))
+_NAME_OPCODES = frozenset((*dis.hasname, *dis.haslocal, *dis.hasfree))
 # The compiler chooses these by the layout of the lines, and by what else the file or cell imports.
-_FILLERS = frozenset(("NOP", "EXTENDED_ARG", "PUSH_NULL", "NOT_TAKEN"))
+_IGNORED_OPS = frozenset(("NOP", "EXTENDED_ARG", "PUSH_NULL", "NOT_TAKEN"))
 _SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_SMALL_INT": "LOAD_CONST"}
-_FAST = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
+_LOCAL_VARIABLE_OP = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
+_ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
-_ENDINGS = (*_STORES, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RETURN_VALUE", "RETURN_CONST")
-_COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
-_APPEND_MODES = ("a", "ab", "at")
+_NONLOCAL_STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
 _DELETES = ("DELETE_FAST", "DELETE_DEREF")
+_RETURNS = ("RETURN_VALUE", "RETURN_CONST")
+_STATEMENT_ENDS = (*_STORES, *_RETURNS, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RAISE_VARARGS")
+_CONTAINER_BUILDERS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
+_APPEND_MODES = ("a", "ab", "at")
 _FRAME_READERS = ("locals", "vars")
-_END_OF_NAME = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
-_LONGEST_SELECTOR = 4  # instructions, for ``.get(key, default)``
+_CLASS_METADATA = ("__doc__", "__firstlineno__")
+_FILE_NAME_ENDING = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
+_MAX_SELECTOR_INSTRUCTIONS = 4  # as in ``.get(key, default)``
 
 
 class Access(Enum):
@@ -89,8 +92,9 @@ class Use(NamedTuple):
     Attributes:
         path: The attributes and subscripts (`ITEM`) that follow the name.
         joined: The literal strings that are then appended with ``/``.
-        target: For a write, the attribute or the `ITEM` at the end of the path that it goes to.
+        target: For a write, the attribute or `ITEM` that is assigned, which follows the path.
         route: The start of the path, with its keys, as far as those are known before the code runs.
+        context_methods: The methods that a ``with`` statement calls on the variable itself.
     """
 
     name: str
@@ -100,28 +104,33 @@ class Use(NamedTuple):
     joined: tuple[str, ...] = ()
     target: str = ""
     route: Route = ()
-    context_methods: tuple[str, ...] = ()  # those that ``with`` calls on the variable itself
+    context_methods: tuple[str, ...] = ()
+
+    @property
+    def full_path(self) -> tuple[str, ...]:
+        """The ``path`` and the ``target``: ``("a", "b")`` for both ``x.a.b`` and ``x.a.b = 1``."""
+        return (*self.path, self.target) if self.target else self.path
 
     def with_known_keys(self, variables: Collection[str]) -> Use:
         """Return a copy whose chain of lookups ends before the first key with an unknown value.
 
         In ``config.rates[year]``, the key is known only if ``year`` is among ``variables``.
         """
-        if not self.route:
-            return self
-        known = takewhile(lambda step: not step.is_variable or step.key in variables, self.route)
-        return self._replace(route=tuple(known))
+        for index, selector in enumerate(self.route):
+            if selector.is_variable and selector.key not in variables:
+                return self._replace(route=self.route[:index])
+        return self
 
     def inside_module(self) -> Use:
         """Turn a use of ``module.x.y`` into the use of ``x.y`` inside that module."""
-        is_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
-        route = self.route[1:] if is_attribute else ()
+        starts_with_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
+        route = self.route[1:] if starts_with_attribute else ()
         return self._replace(name=self.path[0], path=self.path[1:], route=route)
 
     def with_prefix(self, attributes: tuple[str, ...]) -> Use:
         """Return a copy with these attributes after the variable: ``x.y`` becomes ``x.a.y``."""
-        route = *(Selector(Lookup.ATTRIBUTE, name) for name in attributes), *self.route
-        return self._replace(path=attributes + self.path, route=route)
+        selectors = tuple(Selector(Lookup.ATTRIBUTE, name) for name in attributes)
+        return self._replace(path=attributes + self.path, route=selectors + self.route)
 
 
 class Import(NamedTuple):
@@ -143,6 +152,13 @@ class Import(NamedTuple):
     variable: str
 
 
+class Event(NamedTuple):
+    """A use of a variable or an import, and whether every run of the code gets that far."""
+
+    action: Use | Import
+    always_runs: bool
+
+
 class CodeAnalysis(NamedTuple):
     """What `analyze` has found out about a code object, including the code nested in it.
 
@@ -151,10 +167,10 @@ class CodeAnalysis(NamedTuple):
         assigned: The globals, closure variables and attributes that it assigns.
         rebound: The closure variables among those.
         incremented: The attributes that it changes with an operator such as ``+=``.
-        words: The attributes and globals that it reads.
-        strings: Its literal strings, and its f-strings with fields as `_piece` writes them.
+        names_read: The attributes and globals that it reads.
+        strings: Its literal strings, and its f-strings as templates (see `_template_piece`).
         mentioned: The attributes that it reads, and its strings, which may name more.
-        course: Its own uses and imports in their order, each with whether every run gets there.
+        events: Its uses and imports in their order, without those of nested code.
         size: The number of its instructions.
     """
 
@@ -167,7 +183,7 @@ class CodeAnalysis(NamedTuple):
     names_read: frozenset[str]
     strings: frozenset[str]
     mentioned: frozenset[str]
-    events: tuple[tuple[Use | Import, bool], ...]
+    events: tuple[Event, ...]
     size: int
 
 
@@ -176,30 +192,47 @@ class Statement(NamedTuple):
 
     Attributes:
         uses: Its uses of variables, in the order of their evaluation.
-        variable: The variable that it assigns; empty if there is none.
+        variable: The variable that it assigns, if any.
     """
 
     uses: tuple[Use, ...]
-    variable: str
+    variable: str | None
 
     @property
     def names_read(self) -> set[str]:
         """The variables and attributes that it reads."""
         reads = (use for use in self.uses if use.access is not Access.WRITE)
-        return {word for use in reads for word in (use.name, *use.path)}
+        return {name for use in reads for name in (use.name, *use.path)}
 
 
 class Instruction(NamedTuple):
     """A bytecode instruction, normalized across versions of Python.
 
     Attributes:
+        name: The name of the operation, such as "LOAD_FAST".
+        argument: The name, constant, operator or jump target that it refers to.
         effect: The change of the stack's depth; None for a jump.
+        offset: Its position in the original bytecode.
     """
 
     name: str
     argument: Any
     effect: int | None
     offset: int
+
+    @property
+    def is_jump(self) -> bool:
+        return self.effect is None
+
+    def matches(self, name: str, argument: Any) -> bool:
+        return self.name == name and bool(self.argument == argument)
+
+
+class Span(NamedTuple):
+    """A range of instructions, as the indexes for a slice."""
+
+    start: int
+    end: int
 
 
 def digest_of(described: Any) -> bytes:
@@ -212,64 +245,144 @@ def digest_of(described: Any) -> bytes:
 @lru_cache(MAX_CODES)
 def analyze(code: CodeType) -> CodeAnalysis:
     """Return the hash of a code object, and the variables, imports and strings that it uses."""
-    steps = _without_class_notes(list(instructions_of(code)))
-    course = tuple(_course(steps, code.co_freevars))
-    uses = [event for event, _ in course if isinstance(event, Use)]
-    imports = [event for event, _ in course if isinstance(event, Import)]
-    stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
-    assigned = {step.argument for step in steps if step.name in stores}
-    rebound = {step.argument for step in steps if step.name == "STORE_DEREF"}
-    incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
-    size = len(steps)
-    words = set(_attributes(steps))
-    strings = set(_strings(code, steps))
-    mentioned = words | strings
-    words.update(use.name for use in uses if use.is_global)
-    if ("PUSH_EXC_INFO", "POP_TOP") in pairwise(step.name for step in steps):  # a bare ``except:``
-        words.add("BaseException")
-    for nested in (step.argument for step in steps if type(step.argument) is CodeType):
-        inner = analyze(nested)
-        uses += (use.with_known_keys(nested.co_freevars) for use in inner.uses)
-        imports += inner.imports
-        assigned |= inner.assigned
-        rebound |= inner.rebound
-        incremented |= inner.incremented
-        words |= inner.names_read
-        strings.update(text.replace(PARAMETER, "") for text in inner.strings)  # it has its own
-        mentioned |= inner.mentioned
-        size += inner.size
-    unchanged = {*parameters_of(code), *code.co_freevars} - rebound
-    unchanged -= {step.argument for step in steps if step.name in (*_STORES, *_DELETES)}
+    instructions = _without_class_metadata(list(instructions_of(code)))
+    analysis = _analyze_own_instructions(code, instructions)
+
+    # Inner functions, lambdas and comprehensions are constants of the enclosing code.
+    for instruction in instructions:
+        if type(instruction.argument) is CodeType:
+            analysis = _include_nested_code(analysis, instruction.argument)
+
+    # With ``locals()`` or ``vars()``, the code can reach any part of a variable.
+    uses = analysis.uses
     if any(use.is_global and use.name in _FRAME_READERS for use in uses):
-        uses = [use._replace(route=()) for use in uses]
+        uses = tuple(use._replace(route=()) for use in uses)
+
+    # In ``rates[year]``, the key is known before the code runs only if ``year`` is never assigned.
+    modified = _arguments_of(instructions, _STORES + _DELETES) | analysis.rebound
+    unmodified = {*parameters_of(code), *code.co_freevars} - modified
+    distinct_uses = dict.fromkeys(use.with_known_keys(unmodified) for use in uses)
+    return analysis._replace(uses=tuple(distinct_uses))
+
+
+def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction]) -> CodeAnalysis:
+    """Analyze a code object without the functions and comprehensions that are nested in it."""
+    events = tuple(_find_events(instructions, code.co_freevars))
+    uses = tuple(event.action for event in events if isinstance(event.action, Use))
+    imports = tuple(event.action for event in events if isinstance(event.action, Import))
+    strings = frozenset(_find_strings(code, instructions))
+
+    attributes_read = set()
+    incremented = set()
+    has_bare_except = False
+    for previous, instruction in pairwise(instructions):
+        if _begins_augmented_assignment(previous, instruction):
+            incremented.add(instruction.argument)
+        elif instruction.name in _ATTRIBUTE_LOADS:
+            attributes_read.add(instruction.argument)
+        elif previous.name == "PUSH_EXC_INFO" and instruction.name == "POP_TOP":
+            has_bare_except = True
+
+    names_read = attributes_read | {use.name for use in uses if use.is_global}
+    if has_bare_except:  # it means the same as ``except BaseException:``
+        names_read.add("BaseException")
+
     return CodeAnalysis(
-        digest=_digest(code, steps),
-        uses=tuple(dict.fromkeys(use.with_known_keys(unchanged) for use in uses)),
-        imports=tuple(imports),
-        assigned=frozenset(assigned),
-        rebound=frozenset(rebound),
+        digest=_hash_code(code, instructions),
+        uses=uses,
+        imports=imports,
+        assigned=_arguments_of(instructions, _NONLOCAL_STORES),
+        rebound=_arguments_of(instructions, ["STORE_DEREF"]),
         incremented=frozenset(incremented),
-        names_read=frozenset(words),
-        strings=frozenset(strings),
-        mentioned=frozenset(mentioned),
-        events=course,
-        size=size,
+        names_read=frozenset(names_read),
+        strings=strings,
+        mentioned=strings | attributes_read,
+        events=events,
+        size=len(instructions),
     )
+
+
+def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnalysis:
+    """Extend an analysis with that of an inner function, lambda, class or comprehension."""
+    inner = analyze(nested_code)
+    # The parameters of the inner code mean nothing outside it, as lookup keys or in f-strings.
+    inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
+    inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
+
+    return outer._replace(
+        uses=outer.uses + inner_uses,
+        imports=outer.imports + inner.imports,
+        assigned=outer.assigned | inner.assigned,
+        rebound=outer.rebound | inner.rebound,
+        incremented=outer.incremented | inner.incremented,
+        names_read=outer.names_read | inner.names_read,
+        strings=outer.strings | inner_strings,
+        mentioned=outer.mentioned | inner.mentioned,
+        size=outer.size + inner.size,
+    )
+
+
+def _find_events(
+    instructions: Sequence[Instruction], closure_variables: Collection[str]
+) -> Iterator[Event]:
+    """Yield the variable uses and imports in order, each with whether every run reaches it.
+
+    Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
+    ignored.
+    """
+    furthest_jump_target = 0
+    may_have_returned = False
+    for index, instruction in enumerate(instructions):
+        always_runs = not may_have_returned and instruction.offset >= furthest_jump_target
+
+        if instruction.name == "LOAD_FAST" and instruction.argument in closure_variables:
+            continue  # since Python 3.13, this hands a cell to nested code, which has its own uses
+        if instruction.name in _LOADS:
+            yield Event(_trace_use(instructions, index), always_runs)
+        elif instruction.name == "IMPORT_NAME":
+            for imported in _parse_import(instructions, index):
+                yield Event(imported, always_runs)
+        elif instruction.name in _RETURNS:
+            may_have_returned = True
+        elif instruction.is_jump:
+            furthest_jump_target = max(furthest_jump_target, instruction.argument)
+
+
+def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[Import]:
+    """Yield an `Import` for each variable that the IMPORT_NAME instruction at ``index`` assigns."""
+    # Python first pushes the number of leading dots, and the names that follow ``from x import``.
+    level = instructions[index - 2].argument
+    is_from = bool(instructions[index - 1].argument)
+    module = instructions[index].argument
+
+    path: tuple[str, ...] = ()
+    for instruction in instructions[index + 1 :]:
+        if instruction.name == "IMPORT_FROM":
+            path += (instruction.argument,)
+        elif instruction.name in _STORES:
+            yield Import(module, level, is_from, path, variable=instruction.argument)
+            path = ()
+        elif instruction.name not in ("SWAP", "POP_TOP"):
+            break  # the next statement begins
 
 
 @lru_cache(MAX_CODES)
 def statements_of(code: CodeType) -> Sequence[Statement]:
     """Split code into statements, without the code that is nested in it."""
-    steps = list(instructions_of(code))
+    instructions = list(instructions_of(code))
     statements = []
     uses = []
-    for at, step in enumerate(steps):
-        if step.name in _LOADS:
-            uses.append(_use(steps, at))
-        elif step.name in _ENDINGS or step.name == "RAISE_VARARGS":
-            statements.append(Statement(tuple(uses), step.argument if step.name in _STORES else ""))
-            is_unpacking = step.name in _STORES and steps[at + 1].name in _STORES
-            if not is_unpacking:
+    for index, instruction in enumerate(instructions):
+        if instruction.name in _LOADS:
+            uses.append(_trace_use(instructions, index))
+        elif instruction.name in _STATEMENT_ENDS:
+            is_assignment = instruction.name in _STORES
+            variable = instruction.argument if is_assignment else None
+            statements.append(Statement(tuple(uses), variable))
+
+            # ``a, b = f(x)`` becomes two statements, which have the same uses.
+            has_next_target = is_assignment and instructions[index + 1].name in _STORES
+            if not has_next_target:
                 uses.clear()
     return statements
 
@@ -279,268 +392,428 @@ def parameters_of(code: CodeType) -> tuple[str, ...]:
     return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
 
 
-def _course(
-    steps: Sequence[Instruction], cells: Collection[str]
-) -> Iterator[tuple[Use | Import, bool]]:
-    """Yield the variable uses and imports in order, each with whether every run reaches it.
-
-    Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
-    ignored.
-    """
-    certain_from = 0.0  # an offset
-    for at, step in enumerate(steps):
-        is_certain = step.offset >= certain_from
-        if step.name == "LOAD_FAST" and step.argument in cells:
-            continue  # since Python 3.13, this hands a cell to nested code, which has its own uses
-        if step.name in _LOADS:
-            yield _use(steps, at), is_certain
-        elif step.name == "IMPORT_NAME":
-            yield from ((imported, is_certain) for imported in _imports(steps, at))
-        elif step.name in ("RETURN_VALUE", "RETURN_CONST"):
-            certain_from = math.inf
-        elif step.effect is None:
-            certain_from = max(certain_from, step.argument)
+def unassigned_parameters(code: CodeType, instructions: Sequence[Instruction]) -> set[str]:
+    """Return the parameters that still hold the caller's arguments throughout the code."""
+    return set(parameters_of(code)) - _arguments_of(instructions, _STORES)
 
 
-def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collection[str]) -> bool:
+def shifts_arguments(
+    code: CodeType, args_name: str, leading_count: int, wrapped_names: Collection[str]
+) -> bool:
     """Return whether a wrapper may pass ``*args`` on at other positions: ``f(session, *args)``.
 
     Args:
         code: The wrapper's code.
-        name: The name of its ``*args`` parameter.
-        leading: The number of positional arguments before ``*args`` in a call of the wrapper.
-        wrapped: The wrapper's names for the wrapped function, since ``retry(f, *args)`` shifts
-            nothing.
+        args_name: The name of its ``*args`` parameter.
+        leading_count: The number of positional arguments before ``*args`` in a call of the wrapper.
+        wrapped_names: The wrapper's names for the wrapped function.
     """
-    steps = list(instructions_of(code))
-    for at, step in enumerate(steps):
-        if type(step.argument) is CodeType and name in step.argument.co_freevars:
-            if shifts_arguments(step.argument, name, leading, wrapped):
-                return True
-        elif step.name in (*_LOADS, *_STORES) and step.argument == name:
-            last = steps[at - 2]
-            before = steps[at - 1]
-            after = steps[at + 1]
-            is_spread = (before.name, after.name) == ("BUILD_LIST", "LIST_EXTEND")
-            is_handed_over = last.name != "LOAD_CONST" and last.argument in wrapped
-            if is_spread and before.argument != leading and not is_handed_over:
-                return True
-            if step.name in _STORES or after[:2] == ("BINARY_OP", "+"):
-                return True
+    instructions = list(instructions_of(code))
+    for index, instruction in enumerate(instructions):
+        argument = instruction.argument
+        if type(argument) is CodeType and args_name in argument.co_freevars:  # an inner function
+            shifts = shifts_arguments(argument, args_name, leading_count, wrapped_names)
+        elif instruction.name in _LOADS and argument == args_name:
+            shifts = _is_shifting_load(instructions, index, leading_count, wrapped_names)
+        else:
+            shifts = instruction.name in _STORES and argument == args_name  # ``args = ...``
+
+        if shifts:
+            return True
     return False
 
 
+def _is_shifting_load(
+    instructions: Sequence[Instruction],
+    index: int,
+    leading_count: int,
+    wrapped_names: Collection[str],
+) -> bool:
+    """Return whether the load of ``args`` at ``index`` puts its items at new positions.
+
+    That is so for ``(session,) + args``, and for ``f(session, *args)`` unless the wrapper itself
+    takes as many arguments before ``*args`` (``leading_count``).
+    """
+    following = instructions[index + 1]
+    if following.matches("BINARY_OP", "+"):
+        return True
+
+    # ``f(a, b, *args)`` compiles to: load a, load b, BUILD_LIST 2, load args, LIST_EXTEND.
+    build_list = instructions[index - 1]
+    if build_list.name != "BUILD_LIST" or following.name != "LIST_EXTEND":
+        return False
+
+    # ``retry(function, *args)`` shifts nothing, since it will call ``function(*args)``.
+    last_leading = instructions[index - 2]
+    follows_function = last_leading.name != "LOAD_CONST" and last_leading.argument in wrapped_names
+    return build_list.argument != leading_count and not follows_function
+
+
+# --- instructions ---------------------------------------------------------------------------------
+
+
 def instructions_of(code: CodeType) -> Iterator[Instruction]:
-    """Yield the instructions with values in place of indexes, which a docstring would shift."""
-    extra = 0  # the effect of the fillers since the last step
-    for instruction in dis.get_instructions(code):
-        effect = dis.stack_effect(instruction.opcode, instruction.arg) + extra
-        extra = 0
-        name = _SYNONYMS.get(instruction.opname, instruction.opname)
-        if name in _FILLERS:
-            extra = effect
-        elif opnames := _FAST.findall(name):  # Python 3.13 merges two that are on one line
-            variables = instruction.argval if len(opnames) > 1 else (instruction.argval,)
-            effect -= dis.stack_effect(instruction.opcode, instruction.arg)
-            for opname, variable in zip(opnames, variables, strict=True):
-                effect += 1 if opname == "LOAD_FAST" else -1
-                yield Instruction(opname, variable, effect, instruction.offset)
-                effect = 0
-        elif instruction.opcode in _JUMPS:
-            yield Instruction(name, instruction.argval, None, instruction.offset)
-        elif instruction.opcode in dis.hasconst:
-            yield Instruction(
-                name, code.co_consts[instruction.arg or 0], effect, instruction.offset
-            )
+    """Yield the instructions of a code object, in a form that depends only on what the code does.
+
+    Instructions such as NOP, which reflect the layout of the source, are dropped.
+    """
+    dropped_effect = 0  # the stack effect of dropped instructions, which the next one inherits
+    for raw in dis.get_instructions(code):
+        name = _SYNONYMS.get(raw.opname, raw.opname)
+        effect = dis.stack_effect(raw.opcode, raw.arg)
+        if name in _IGNORED_OPS:
+            dropped_effect += effect
+            continue
+
+        if local_operations := _LOCAL_VARIABLE_OP.findall(name):
+            yield from _split_local_operations(raw, local_operations, dropped_effect)
+        elif raw.opcode in _JUMP_OPCODES:
+            yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-            yield Instruction("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
+            operator = raw.argrepr or ITEM
+            yield Instruction("BINARY_OP", operator, effect + dropped_effect, raw.offset)
         else:
-            argument = instruction.argval if instruction.opcode in _NAMED else instruction.arg
-            yield Instruction(name, argument, effect, instruction.offset)
+            yield Instruction(
+                name, _resolve_argument(code, raw), effect + dropped_effect, raw.offset
+            )
+        dropped_effect = 0
 
 
-def _without_class_notes(steps: list[Instruction]) -> list[Instruction]:
+def _resolve_argument(code: CodeType, raw: dis.Instruction) -> Any:
+    """Return an instruction's constant or name instead of its index, which a docstring shifts."""
+    if raw.opcode in dis.hasconst:
+        return code.co_consts[raw.arg or 0]
+    if raw.opcode in _NAME_OPCODES:
+        return raw.argval
+    return raw.arg
+
+
+def _split_local_operations(
+    raw: dis.Instruction, operations: Sequence[str], extra_effect: int
+) -> Iterator[Instruction]:
+    """Yield a plain LOAD_FAST or STORE_FAST for each of the operations in one instruction.
+
+    Python 3.13 merges two such operations if they are on the same line. ``extra_effect`` is added
+    to the stack effect of the first.
+    """
+    variables = raw.argval if len(operations) > 1 else [raw.argval]
+    for operation, variable in zip(operations, variables, strict=True):
+        effect = 1 if operation == "LOAD_FAST" else -1
+        yield Instruction(operation, variable, effect + extra_effect, raw.offset)
+        extra_effect = 0
+
+
+def operand_spans(instructions: Sequence[Instruction], index: int, count: int) -> Iterator[Span]:
+    """Yield the instructions that compute each operand of the one at ``index``, last operand first.
+
+    Each of the ``count`` operands has added one value to the stack. So walking backwards, an
+    operand begins where the stack effects add up to 1.
+    """
+    start = index
+    for _ in range(count):
+        end = start
+        values_added = 0
+        while values_added < 1 and start > 0:
+            start -= 1
+            values_added += instructions[start].effect or 0
+        yield Span(start, end)
+
+
+def _arguments_of(instructions: Sequence[Instruction], names: Collection[str]) -> frozenset[Any]:
+    """Return the arguments of all instructions that have one of these names."""
+    return frozenset(each.argument for each in instructions if each.name in names)
+
+
+def _as_pairs(instructions: Sequence[Instruction]) -> list[tuple[str, Any]]:
+    """Return the name and argument of each instruction, for use in a ``match`` statement."""
+    return [(instruction.name, instruction.argument) for instruction in instructions]
+
+
+def _without_class_metadata(instructions: list[Instruction]) -> list[Instruction]:
     """Drop the instructions by which a class body assigns its docstring and line number."""
-    notes = (("STORE_NAME", "__doc__"), ("STORE_NAME", "__firstlineno__"))
-    stores = {at for at, step in enumerate(steps) if step[:2] in notes}
-    return [step for at, step in enumerate(steps) if at not in stores and at + 1 not in stores]
+    dropped: set[int] = set()
+    for index, instruction in enumerate(instructions):
+        if instruction.name == "STORE_NAME" and instruction.argument in _CLASS_METADATA:
+            dropped.update((index - 1, index))  # the load of the constant, and the store
+    return [instruction for index, instruction in enumerate(instructions) if index not in dropped]
 
 
-def _digest(code: CodeType, steps: Sequence[Instruction]) -> bytes:
-    # Each loop implies this instruction, and patch releases of Python 3.13 place it differently.
-    steps = [step for step in steps if step.name != "GET_ITER"]
-    offsets = [step.offset for step in steps]
-    body = [
-        (name, bisect_left(offsets, argument) if effect is None else _constant(argument))
-        for name, argument, effect, _ in steps
-    ]
-    handlers = {
-        at: (bisect_left(offsets, entry.target), entry.lasti)
-        for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
-        for at in range(bisect_left(offsets, entry.start), bisect_left(offsets, entry.end))
-    }
-    counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
-    names = code.co_name, code.co_varnames, code.co_freevars
-    return digest_of((counts, code.co_flags & _FLAGS, names, body, handlers))
+def _begins_augmented_assignment(first: Instruction, second: Instruction) -> bool:
+    """Return whether two instructions begin an augmented assignment such as ``x.a += 1``."""
+    return second.name == "LOAD_ATTR" and first.matches("COPY", 1)
 
 
-def _constant(value: Any) -> Any:
+# --- the hash of code -----------------------------------------------------------------------------
+
+
+def _hash_code(code: CodeType, instructions: Sequence[Instruction]) -> bytes:
+    """Hash a code object's signature, instructions and exception handlers."""
+    # Each loop implies GET_ITER, and patch releases of Python 3.13 place it differently.
+    instructions = [instruction for instruction in instructions if instruction.name != "GET_ITER"]
+    offsets = [instruction.offset for instruction in instructions]
+
+    def index_at(offset: int) -> int:
+        # Offsets depend on the instructions that were dropped, but indexes do not.
+        return bisect_left(offsets, offset)
+
+    body = []
+    for instruction in instructions:
+        if instruction.is_jump:
+            body.append((instruction.name, index_at(instruction.argument)))
+        else:
+            body.append((instruction.name, _normalize_constant(instruction.argument)))
+
+    handlers = {}
+    for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
+        for index in range(index_at(entry.start), index_at(entry.end)):
+            handlers[index] = (index_at(entry.target), entry.lasti)
+
+    parameter_counts = (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount)
+    names = (code.co_name, code.co_varnames, code.co_freevars)
+    return digest_of((parameter_counts, code.co_flags & _HASHED_FLAGS, names, body, handlers))
+
+
+def _normalize_constant(value: Any) -> Any:
+    """Convert a constant in bytecode to a form that `marshal` writes alike in every process."""
     match value:
         case CodeType():
             return ["code", analyze(value).digest]
         case tuple():
-            return tuple(map(_constant, value))
-        case frozenset():
-            return ["set", *sorted(digest_of(_constant(member)) for member in value)]
+            return tuple(_normalize_constant(item) for item in value)
+        case frozenset():  # its order depends on the hash seed
+            member_digests = [digest_of(_normalize_constant(member)) for member in value]
+            return ["set", *sorted(member_digests)]
         case slice():
-            return ["slice", _constant((value.start, value.stop, value.step))]
+            return ["slice", _normalize_constant((value.start, value.stop, value.step))]
     return value
 
 
-def _attributes(steps: Sequence[Instruction]) -> Iterator[str]:
-    for before, step in pairwise(steps):
-        is_load = step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
-        if is_load and not _is_target(before, step):
-            yield step.argument
+# --- strings --------------------------------------------------------------------------------------
 
 
-def unassigned_parameters(code: CodeType, steps: Sequence[Instruction]) -> set[str]:
-    return set(parameters_of(code)) - {step.argument for step in steps if step.name in _STORES}
+def _find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterator[str]:
+    """Yield the string literals in code, and a template such as "{}.csv" for each f-string."""
+    parameters = unassigned_parameters(code, instructions)
+    # The literal pieces of an f-string are not yielded on their own. Going backwards, we reach each
+    # f-string before its pieces.
+    f_string_pieces: set[int] = set()
+
+    for index in reversed(range(len(instructions))):
+        instruction = instructions[index]
+        if instruction.name == "LOAD_CONST" and index not in f_string_pieces:
+            yield from _strings_in_constant(instruction.argument)
+        elif instruction.name == "BUILD_STRING":
+            template = ""
+            for start, end in operand_spans(instructions, index, count=instruction.argument):
+                template = _template_piece(instructions[start:end], parameters) + template
+                if end - start == 1:
+                    f_string_pieces.add(start)
+            yield template
+        elif instruction.matches("BINARY_OP", "+"):
+            file_name = _concatenated_file_name(instructions, index, parameters)
+            if file_name is not None:
+                yield file_name
 
 
-def _strings(code: CodeType, steps: Sequence[Instruction]) -> Iterator[str]:
-    parameters = unassigned_parameters(code, steps)
-    pieces = set[int]()  # of f-strings
-    for at, step in reversed(list(enumerate(steps))):
-        if step.name == "LOAD_CONST" and at not in pieces:
-            is_many = type(step.argument) in (tuple, frozenset)
-            values = step.argument if is_many else (step.argument,)
-            yield from (value for value in values if type(value) is str)
-        elif step.name == "BUILD_STRING":
-            spans = list(operand_spans(steps, at, step.argument))[::-1]
-            pieces.update(start for start, end in spans if end - start == 1)
-            yield "".join(_piece(steps[start:end], parameters) for start, end in spans)
-        elif step[:2] == ("BINARY_OP", "+"):
-            yield from _summed_name(steps, at, parameters)
+def _strings_in_constant(constant: Any) -> list[str]:
+    values = constant if type(constant) in (tuple, frozenset) else [constant]
+    return [value for value in values if type(value) is str]
 
 
-def _summed_name(
-    steps: Sequence[Instruction], at: int, parameters: Collection[str]
-) -> Iterator[str]:
-    """Yield ``"part_" + str(n) + ".csv"`` as an f-string, if more than its suffix is known."""
-    ending = steps[at - 1].argument
-    if type(ending) is not str or not _END_OF_NAME.fullmatch(ending):
-        return
-    text = ""
-    first = at
-    while steps[at][:2] == ("BINARY_OP", "+"):
-        (second, _), (first, _) = operand_spans(steps, at, 2)
-        text = _term(steps[second:at], parameters) + text
-        at = second - 1
-    text = _term(steps[first : at + 1], parameters) + text
-    if re.search(r"\w", re.sub(r"\{.*?\}", "", text).rpartition(".")[0]):
-        yield text
+def _template_piece(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
+    """Convert the instructions for one piece of an f-string to template text.
+
+    Literal text stays as it is. A field that shows one of the ``parameters`` keeps its name and
+    format. Any other field becomes ``{}``.
+    """
+    match _as_pairs(instructions):
+        case [("LOAD_CONST", text)]:
+            return str(text)
+        case [("LOAD_FAST" | "LOAD_DEREF", name), _] if name in parameters:  # ``{day}``
+            return _parameter_field(name)
+        case [("LOAD_FAST" | "LOAD_DEREF", name), ("LOAD_CONST", str(spec)), (last_operation, _)]:
+            if name in parameters and last_operation.startswith("FORMAT"):  # ``{day:02d}``
+                return _parameter_field(name, spec)
+    return "{}"
 
 
-def _term(steps: Sequence[Instruction], parameters: Collection[str]) -> str:
-    """Return one term of a sum of strings as template text, like `_piece`."""
-    match [step[:2] for step in steps if step.name != "PRECALL"]:
+def _parameter_field(name: str, format_spec: str = "") -> str:
+    return f"{{{PARAMETER}{name}:{format_spec}}}"
+
+
+def _concatenated_file_name(
+    instructions: Sequence[Instruction], index: int, parameters: Collection[str]
+) -> str | None:
+    """Convert an expression such as ``"part_" + str(i) + ".csv"`` to a template, "part_{}.csv".
+
+    ``index`` is the position of the last ``+``. Return None unless the expression ends with a file
+    extension, and has some other literal text.
+    """
+    last_term = instructions[index - 1].argument
+    if type(last_term) is not str or not _FILE_NAME_ENDING.fullmatch(last_term):
+        return None
+
+    # ``a + b + c`` means ``(a + b) + c``, so take off the right operands one by one.
+    template = ""
+    while True:
+        right, left = operand_spans(instructions, index, count=2)
+        template = _template_term(instructions[right.start : right.end], parameters) + template
+        index = left.end - 1
+        if not instructions[index].matches("BINARY_OP", "+"):
+            break
+    template = _template_term(instructions[left.start : left.end], parameters) + template
+
+    literal_text = re.sub(r"\{.*?\}", "", template)
+    stem = literal_text.rpartition(".")[0]
+    return template if re.search(r"\w", stem) else None
+
+
+def _template_term(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
+    """Convert one term of a concatenation to template text, like `_template_piece`."""
+    without_precall = [instruction for instruction in instructions if instruction.name != "PRECALL"]
+    match _as_pairs(without_precall):
         case [("LOAD_CONST", str(text))]:
             return text
         case [(_, name)] | [(_, "str"), (_, name), ("CALL", 1)] if name in parameters:
-            return f"{{{PARAMETER}{name}:}}"
+            return _parameter_field(name)  # ``name`` or ``str(name)``
     return "{}"
 
 
-def operand_spans(steps: Sequence[Instruction], at: int, count: int) -> Iterator[tuple[int, int]]:
-    """Yield the range of instructions for each operand of the instruction ``at``, last first.
+# --- the uses of variables ------------------------------------------------------------------------
 
-    Each operand, such as a piece of an f-string, has added one value to the stack.
+
+def _trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
+    """Work out what code does with the variable that it loads at ``load_index``."""
+    load = instructions[load_index]
+    tracer = _ValueTracer(instructions, load_index)
+    for index in range(load_index + 1, len(instructions) - 1):
+        if not tracer.step(index):
+            break
+
+    return Use(
+        name=load.argument,
+        is_global=load.name in _GLOBAL_LOADS,
+        path=tuple(tracer.path),
+        access=tracer.access,
+        joined=tuple(tracer.joined),
+        target=tracer.target,
+        route=tuple(_parse_selectors(instructions, load_index + 1)),
+        context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
+    )
+
+
+class _ValueTracer:
+    """Follows a loaded value on the interpreter's stack, until an instruction consumes it.
+
+    The public attributes are those of the resulting `Use`. Whatever is not recognized is a read.
     """
-    for _ in range(count):
-        end = at
-        added = 0
-        while added < 1 and at:
-            at -= 1
-            added += steps[at].effect or 0
-        yield at, end
+
+    def __init__(self, instructions: Sequence[Instruction], load_index: int) -> None:
+        self._instructions = instructions
+        self._load_index = load_index
+        self._depth = 0  # how many values lie above the traced one on the stack
+        self.path: list[str] = []
+        self.joined: list[str] = []
+        self.access = Access.READ
+        self.target = ""
+
+    def step(self, index: int) -> bool:
+        """Simulate one instruction, and return whether the value can be followed any further."""
+        previous, current, following = self._instructions[index - 1 : index + 2]
+        if self._follow_lookup(previous, current):
+            return True
+
+        if self._is_opened_for_appending(previous, current, following):
+            self.access = Access.LOG
+            return False
+
+        target = self._find_write_target(current, following)
+        if target is not None:
+            self.access = Access.WRITE
+            self.target = target
+            return False
+
+        if current.name in _CONTAINER_BUILDERS:
+            item_count = 1 - (current.effect or 0)  # it pops the items, and pushes the container
+            if self._depth < item_count:
+                self.access = Access.COLLECT
+                return False
+
+        return self._skip_unrelated(current)
+
+    def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
+        """Follow ``value.name``, ``value[key]`` or ``value / "text"``. Return False for others."""
+        if self._depth == 0 and current.name == "LOAD_ATTR":
+            if not self.joined:  # an attribute of ``(value / "a")`` is not one of the value
+                self.path.append(current.argument)
+            return True
+
+        if self._depth != 1 or current.name != "BINARY_OP":
+            return False
+
+        operand_is_literal = previous.name == "LOAD_CONST" and type(previous.argument) is str
+        if current.argument == ITEM:
+            self.path.append(ITEM)
+        elif current.argument == "/" and operand_is_literal:
+            self.joined.append(previous.argument)
+        else:
+            return False
+        self._depth = 0  # the result has replaced the traced value and the operand
+        return True
+
+    def _is_opened_for_appending(
+        self, previous: Instruction, current: Instruction, following: Instruction
+    ) -> bool:
+        """Return whether ``current`` is the mode in ``open(x, "a")`` or ``x.open("a")``."""
+        if self._depth != 0 or current.name != "LOAD_CONST":
+            return False
+        is_append_mode = type(current.argument) is str and current.argument in _APPEND_MODES
+        before_value = self._instructions[self._load_index - 1]
+        calls_open = "open" in (previous.argument, before_value.argument)
+        return is_append_mode and calls_open and following.name != "BINARY_OP"
+
+    def _find_write_target(self, current: Instruction, following: Instruction) -> str | None:
+        """Return which part of the value ``current`` writes to, or None if it is not a write.
+
+        The result is an attribute's name, `ITEM`, or empty for the variable itself.
+        """
+        match self._depth, current.name:
+            case 0, "STORE_ATTR":  # value.name = ...
+                return str(current.argument)
+            case 0, "COPY" if _begins_augmented_assignment(current, following):  # value.name += ...
+                return str(following.argument)
+            case 1, "STORE_SUBSCR":  # value[key] = ...
+                return ITEM
+            case 1, "COPY" if current.argument == 2 and following.matches("COPY", 2):
+                return ITEM  # value[key] += ...
+            case 1, "BINARY_OP" if self._stores_same_variable(following):  # value += ...
+                return ""
+        return None
+
+    def _stores_same_variable(self, instruction: Instruction) -> bool:
+        """Return whether an instruction assigns the global or closure variable that was loaded."""
+        load = self._instructions[self._load_index]
+        if load.name == "LOAD_GLOBAL":
+            return instruction.matches("STORE_GLOBAL", load.argument)
+        return load.name == "LOAD_DEREF" and instruction.matches("STORE_DEREF", load.argument)
+
+    def _skip_unrelated(self, instruction: Instruction) -> bool:
+        """Simulate an instruction that only works above the value. Return False for any other."""
+        if instruction.effect is None or instruction.name in ("COPY", "SWAP"):
+            return False  # after a jump or a rearrangement, the value's position is unknown
+
+        only_pushes = instruction.name == "LOAD_CONST" or instruction.name in _LOADS
+        if self._depth == 0 and not only_pushes:
+            return False
+
+        self._depth += instruction.effect
+        return self._depth >= 1
 
 
-def _piece(steps: Sequence[Instruction], parameters: Collection[str]) -> str:
-    """Return one piece of an f-string as template text.
-
-    Literal text stays. A field with a parameter gets the marker `PARAMETER`, the name and the
-    format. Any other field becomes ``{}``.
-    """
-    match [step[:2] for step in steps]:
-        case [("LOAD_CONST", text)]:
-            return str(text)
-        case [("LOAD_FAST" | "LOAD_DEREF", name), _] if name in parameters:
-            return f"{{{PARAMETER}{name}:}}"
-        case [("LOAD_FAST" | "LOAD_DEREF", name), ("LOAD_CONST", str(form)), (last, _)] if (
-            name in parameters and last.startswith("FORMAT")
-        ):
-            return f"{{{PARAMETER}{name}:{form}}}"
-    return "{}"
-
-
-def _is_target(before: Instruction, step: Instruction) -> bool:
-    """Return whether two instructions begin an augmented assignment such as ``x.a += 1``."""
-    return before[:2] == ("COPY", 1) and step.name == "LOAD_ATTR"
-
-
-def _use(steps: Sequence[Instruction], start: int) -> Use:
-    """Follow the value that is loaded at ``start`` to the instruction that consumes it.
-
-    Whatever is not recognized is a read.
-    """
-    load = steps[start]
-    access = Access.READ
-    path: list[str] = []
-    joined: list[str] = []
-    target = ""
-    above = 0  # values on the stack above ours
-    for at in range(start + 1, len(steps) - 1):
-        before, step, after = steps[at - 1 : at + 2]
-        match above, step.name, step.argument:
-            case 0, "LOAD_ATTR", attribute:
-                path += [] if joined else [attribute]
-            case 0, "LOAD_CONST", str(mode) if mode in _APPEND_MODES and (
-                "open" in (before.argument, steps[start - 1].argument) and after.name != "BINARY_OP"
-            ):
-                access = Access.LOG
-                break
-            case 1, "BINARY_OP", "[]":
-                path = [*path, ITEM]
-                above = 0
-            case 1, "BINARY_OP", "/" if (
-                before.name == "LOAD_CONST" and type(before.argument) is str
-            ):
-                joined = [*joined, before.argument]
-                above = 0
-            case _ if _is_write(load, above, step, after):
-                access = Access.WRITE
-                target = _target(above, step, after)
-                break
-            case _, name, _ if name in _COLLECTORS and above < 1 - (step.effect or 0):
-                access = Access.COLLECT
-                break
-            case _:
-                is_push = step.name == "LOAD_CONST" or step.name in _LOADS
-                if step.effect is None or step.name in ("COPY", "SWAP") or not (above or is_push):
-                    break
-                if (above := above + step.effect) < 1:
-                    break
-    is_global = load.name in _GLOBAL_LOADS
-    use = Use(load.argument, is_global, tuple(path), access, tuple(joined), target)
-    route = tuple(_route(steps, start + 1))
-    return use._replace(route=route, context_methods=_context_methods(steps[start + 1 : start + 3]))
-
-
-def _context_methods(steps: Sequence[Instruction]) -> tuple[str, ...]:
+def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:
     """Return the methods that are called if these two instructions begin a ``with`` statement."""
     # Since Python 3.14, the exit method is loaded first, by its number in a table of CPython.
-    match [step[:2] for step in steps]:
+    match _as_pairs(instructions):
         case [("BEFORE_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 1)]:
             return "__enter__", "__exit__"
         case [("BEFORE_ASYNC_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 3)]:
@@ -548,70 +821,45 @@ def _context_methods(steps: Sequence[Instruction]) -> tuple[str, ...]:
     return ()
 
 
-def _route(steps: Sequence[Instruction], at: int) -> Iterator[Selector]:
-    """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``at``."""
+def _parse_selectors(instructions: Sequence[Instruction], index: int) -> Iterator[Selector]:
+    """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``index``."""
     while True:
-        match [step[:2] for step in steps[at : at + _LONGEST_SELECTOR]]:
-            case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:
-                lookup = Lookup.GET
-                at += 3
-            case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _pushes(*default):
-                lookup = Lookup.GET
-                at += 4
-            case [("LOAD_ATTR", name), *_]:
-                lookup = Lookup.ATTRIBUTE
-                key = "LOAD_CONST", name
-                at += 1
-            case [key, ("BINARY_OP", "[]"), *_]:
-                lookup = Lookup.SUBSCRIPT
-                at += 2
-            case _:
-                return
-        if steps[at - 1].name == "PRECALL":  # in Python 3.11, a call takes two instructions
-            at += 1
-        match key:
-            case "LOAD_CONST", constant:
-                yield Selector(lookup, constant)
-            case "LOAD_FAST" | "LOAD_DEREF", name:
-                yield Selector(lookup, name, is_variable=True)
+        match _as_pairs(instructions[index : index + _MAX_SELECTOR_INSTRUCTIONS]):
+            case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:  # .get(key)
+                selector = _keyed_selector(Lookup.GET, key)
+                index += 3
+            case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _is_atom(default):
+                selector = _keyed_selector(Lookup.GET, key)
+                index += 4
+            case [("LOAD_ATTR", name), *_]:  # .name
+                selector = Selector(Lookup.ATTRIBUTE, name)
+                index += 1
+            case [key, ("BINARY_OP", "[]"), *_]:  # [key]
+                selector = _keyed_selector(Lookup.SUBSCRIPT, key)
+                index += 2
             case _:
                 return
 
+        if selector is None:  # the key is neither a constant nor a local variable
+            return
+        yield selector
 
-def _pushes(name: str, argument: Any) -> bool:
-    """Return whether an instruction adds a value to the stack, and takes none from it."""
-    return name in ("LOAD_CONST", *_LOADS) or (name in _COLLECTORS and argument == 0)
-
-
-def _target(above: int, step: Instruction, after: Instruction) -> str:
-    if above:
-        return "" if step.name == "BINARY_OP" else ITEM
-    return str(step.argument if step.name == "STORE_ATTR" else after.argument)
+        if instructions[index - 1].name == "PRECALL":  # Python 3.11 follows it with a CALL
+            index += 1
 
 
-def _is_write(load: Instruction, above: int, step: Instruction, after: Instruction) -> bool:
-    match above, step.name:
-        case (0, "STORE_ATTR") | (1, "STORE_SUBSCR"):
-            return True
-        case 0, "COPY":
-            return _is_target(step, after)
-        case 1, "COPY":  # x[k] += ...
-            return step[:2] == after[:2] == ("COPY", 2)
-        case 1, "BINARY_OP":  # x += ...
-            is_stored = after[:2] == (load.name.replace("LOAD", "STORE"), load.argument)
-            return is_stored and load.name in ("LOAD_GLOBAL", "LOAD_DEREF")
-    return False
+def _keyed_selector(lookup: Lookup, load_key: tuple[str, Any]) -> Selector | None:
+    """Return the selector whose key this instruction loads, if it is a constant or a local."""
+    match load_key:
+        case "LOAD_CONST", constant:
+            return Selector(lookup, constant)
+        case "LOAD_FAST" | "LOAD_DEREF", name:
+            return Selector(lookup, name, is_variable=True)
+    return None
 
 
-def _imports(steps: Sequence[Instruction], at: int) -> Iterator[Import]:
-    """Yield an `Import` for each variable that the import statement at ``at`` assigns."""
-    level, names, module = (step.argument for step in steps[at - 2 : at + 1])
-    path: tuple[str, ...] = ()
-    for step in steps[at + 1 :]:
-        if step.name == "IMPORT_FROM":
-            path += (step.argument,)
-        elif step.name in _STORES:
-            yield Import(module, level, bool(names), path, step.argument)
-            path = ()
-        elif step.name not in ("SWAP", "POP_TOP"):
-            break
+def _is_atom(instruction: tuple[str, Any]) -> bool:
+    """Return whether an instruction is a whole expression: a constant, a variable, ``[]``, etc."""
+    name, argument = instruction
+    builds_empty_container = name in _CONTAINER_BUILDERS and argument == 0
+    return name == "LOAD_CONST" or name in _LOADS or builds_empty_container

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from importlib.util import find_spec
@@ -39,12 +39,11 @@ class Version(NamedTuple):
 
     def __str__(self) -> str:
         """Show both versions if they differ, as after an upgrade under a running notebook."""
-        release = self.loaded.partition("+")[0]  # as in "2.5.0+cpu"
-        if (
-            not release
-            or self.installed == release
-            or self.installed.startswith((f"{release}.", f"{release}+"))
-        ):
+        release = self.loaded.partition("+")[0]  # "2.5.0" for "2.5.0+cpu"
+        is_same_release = self.installed == release or self.installed.startswith(
+            (f"{release}.", f"{release}+")
+        )
+        if not release or is_same_release:
             return self.installed
         return f"{self.loaded}/{self.installed}"
 
@@ -67,86 +66,144 @@ def library_version(package: str, distributions: str = "") -> Version:
         return Version(f"{sys.version_info.major}.{sys.version_info.minor}")
     if not package.isidentifier():  # looking for "a.b" would import "a"
         return Version()
-    if known := globals_in(module := sys.modules.get(package)):
-        version = _on_disk(package, distributions, module)
-        loaded = known.get("__version__")
+
+    module = sys.modules.get(package)
+    module_globals = globals_in(module)
+    if module_globals:
+        version = _read_installed_version(package, distributions, cache_token=module)
+        loaded = module_globals.get("__version__")
         return version._replace(loaded=str(loaded)) if isinstance(loaded, str) else version
-    with suppress(OSError):
-        times = tuple(map(os_path.getctime, locations_of(package)))
-        return _on_disk(package, distributions, times)
-    return Version()
+
+    # Until the package is imported, an upgrade takes effect. It changes the directory's ctime.
+    try:
+        change_times = tuple(os_path.getctime(location) for location in locations_of(package))
+        return _read_installed_version(package, distributions, cache_token=change_times)
+    except OSError:
+        return Version()
 
 
 @lru_cache(MAX_MODULES)
 def distribution_version(name: str) -> str:
     """Return the version that pip shows for a name; empty if nothing is installed under it."""
-    found = (_records_in(directory).get(_normalized(name)) for directory in sys.path)
-    return next(map(_version_in, filter(None, found)), "")
+    for directory in sys.path:
+        metadata_path = _metadata_paths_in(directory).get(_normalize_name(name))
+        if metadata_path is not None:
+            return _version_in_metadata(metadata_path)
+    return ""
 
 
 def locations_of(package: str) -> tuple[str, ...]:
     """Return the directories of a top-level package, or a module's file, without importing it."""
-    if known := globals_in(sys.modules.get(package)):
-        return tuple(filter(None, known.get("__path__") or [known.get("__file__")]))
-    if package in sys.modules or (spec := find_spec(package)) is None:
+    module_globals = globals_in(sys.modules.get(package))
+    if module_globals:
+        locations = module_globals.get("__path__") or [module_globals.get("__file__")]
+        return tuple(location for location in locations if location)
+    if package in sys.modules:  # an entry that is not a module, or that blocks the import
         return ()
-    return tuple(spec.submodule_search_locations or filter(None, [spec.origin]))
+
+    spec = find_spec(package)
+    if spec is None:
+        return ()
+    if spec.submodule_search_locations:
+        return tuple(spec.submodule_search_locations)
+    return (spec.origin,) if spec.origin else ()
 
 
 @lru_cache(MAX_MODULES)
-def _on_disk(package: str, distributions: str, stamp: object) -> Version:
-    """Read a package's version, which is remembered until the ``stamp`` differs."""
-    if not (locations := locations_of(package)):
+def _read_installed_version(package: str, distributions: str, cache_token: object) -> Version:
+    """Read a package's version from the disk. The result is reused until ``cache_token`` changes.
+
+    ``distributions`` lists the names under which the package was last found to be installed.
+    """
+    locations = locations_of(package)
+    if not locations:
         return Version()
-    records = _records_in(os_path.dirname(locations[0]))
+
+    site_packages = os_path.dirname(locations[0])
+    metadata_paths = _metadata_paths_in(site_packages)
     names = distributions.split()
-    if not names or not all(name in records for name in names):
-        likely = records.keys() & {_normalized(package)}
-        names = _owners(package, likely, records) or _owners(package, records, records) or [*likely]
-    versions = "+".join(_version_in(records[name]) for name in names)
-    return Version(versions or _version_of_source(locations[0]), " ".join(names))
+    are_still_installed = bool(names) and all(name in metadata_paths for name in names)
+    if not are_still_installed:
+        names = _find_distributions(package, metadata_paths)
+
+    version = "+".join(_version_in_metadata(metadata_paths[name]) for name in names)
+    if not version:  # the package was copied here without an installer
+        version = _version_in_source(locations[0])
+    return Version(installed=version, distributions=" ".join(names))
 
 
-def _records_in(directory: str) -> dict[str, str]:
+def _find_distributions(package: str, metadata_paths: Mapping[str, str]) -> list[str]:
+    """Return the installed distributions that provide a package, such as scikit_learn for sklearn.
+
+    Most distributions are named after their package, so that name is tried first.
+    """
+    own_name = _normalize_name(package)
+    same_named = [own_name] if own_name in metadata_paths else []
+    return (
+        _distributions_with_files_in(package, same_named, metadata_paths)
+        or _distributions_with_files_in(package, metadata_paths.keys(), metadata_paths)
+        or same_named
+    )
+
+
+def _distributions_with_files_in(
+    package: str, candidates: Iterable[str], metadata_paths: Mapping[str, str]
+) -> list[str]:
+    """Return the candidates that have installed files in a package. ``google`` has several."""
+    # A line that is the package's name, or a path that begins with that name.
+    line_for_package = re.compile(rb"\n%b[/.\r\n]" % os.fsencode(package))
+
+    matching = []
+    for name in candidates:
+        directory = metadata_paths[name]
+        listing = read_or_empty(directory, "top_level.txt") or read_or_empty(directory, "RECORD")
+        if line_for_package.search(b"\n" + listing + b"\n"):
+            matching.append(name)
+    return matching
+
+
+def _metadata_paths_in(directory: str) -> dict[str, str]:
     """Return the paths of a directory's ``.dist-info`` and ``.egg-info``, by distribution."""
-    with suppress(OSError):
-        return {
-            _normalized(name.rpartition(".")[0].partition("-")[0]): os_path.join(directory, name)
-            for name in sorted(os.listdir(directory or os.curdir))
-            if name.endswith((".dist-info", ".egg-info"))
-        }
-    return {}
+    try:
+        entries = sorted(os.listdir(directory or os.curdir))
+    except OSError:
+        return {}
+
+    paths = {}
+    for entry in entries:
+        if entry.endswith((".dist-info", ".egg-info")):  # such as "scikit_learn-1.5.0.dist-info"
+            name_and_version = entry.rpartition(".")[0]
+            name = name_and_version.partition("-")[0]
+            paths[_normalize_name(name)] = os_path.join(directory, entry)
+    return paths
 
 
-def _normalized(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.lower().replace("-", "_").replace(".", "_")
 
 
-def _owners(package: str, names: Iterable[str], records: dict[str, str]) -> list[str]:
-    """Return the distributions that have files in a package; ``google`` has several."""
-    line = re.compile(rb"\n%b[/.\r\n]" % os.fsencode(package))
-    return [name for name in names if line.search(b"\n%b\n" % _names_in(records[name]))]
+def _version_in_metadata(path: str) -> str:
+    """Return the version in a ``.dist-info`` or ``.egg-info``, or else the one in its name."""
+    metadata = (
+        read_or_empty(path, "METADATA")
+        or read_or_empty(path, "PKG-INFO")
+        or read_or_empty(path)  # an old ``.egg-info`` is a single file
+    )
+    match = re.search(rb"(?m)^Version: *(\S+)", metadata)
+    if match:
+        return os.fsdecode(match[1])
+    return Path(path).stem.partition("-")[2]
 
 
-def _names_in(record: str) -> bytes:
-    return read_or_empty(record, "top_level.txt") or read_or_empty(record, "RECORD")
-
-
-def _version_in(record: str) -> str:
-    metadata = read_or_empty(record, "METADATA") or read_or_empty(record, "PKG-INFO")
-    found = re.search(rb"(?m)^Version: *(\S+)", metadata or read_or_empty(record))
-    return os.fsdecode(found[1]) if found else Path(record).stem.partition("-")[2]
-
-
-def _version_of_source(location: str) -> str:
-    """Return the version in a package that no installer knows, or else a hash of its main file."""
+def _version_in_source(location: str) -> str:
+    """Return the ``__version__`` in a package's main file, or else a hash of that file."""
     source = read_or_empty(location, "__init__.py") or read_or_empty(location)
-    found = re.search(rb"""(?m)^__version__ *= *["']([\w.+-]+)""", source)
-    return found[1].decode() if found else f"build {digest_of(source).hex()[:8]}"
+    match = re.search(rb"""(?m)^__version__ *= *["']([\w.+-]+)""", source)
+    return match[1].decode() if match else f"build {digest_of(source).hex()[:8]}"
 
 
 def read_or_empty(*segments: str) -> bytes:
-    """Return the bytes of the file at the joined path; none if it cannot be read."""
+    """Return the bytes of the file at the joined path; empty if it cannot be read."""
     with suppress(OSError), open(os_path.join(*segments), "rb", buffering=0) as file:
         return file.read()
     return b""

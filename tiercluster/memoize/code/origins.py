@@ -1,4 +1,4 @@
-"""Where code comes from: the user's modules, a script or notebook, or an installed library.
+"""Determines where code comes from: the user's modules, a script or notebook, or a library.
 
 A *script* is the program's main module. A *notebook* is a script without a file.
 """
@@ -36,130 +36,56 @@ MAX_MODULES: Final = 4096  # modules whose origin is cached
 STANDARD_LIBRARY: Final = os_path.dirname(inspect.__file__) + "/"
 THIS_LIBRARY: Final = os_path.dirname(os_path.dirname(os_path.dirname(__file__))) + "/"
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-_INSTALLED = ("/site-packages/", "/dist-packages/")
+_INSTALL_DIRECTORIES = ("/site-packages/", "/dist-packages/")
 _MODULE_DICT = vars(ModuleType)["__dict__"]
-_adopted: set[str] = set()  # see `adopt_package`
+# A line of an installer's RECORD that begins with a top-level package or module.
+_TOP_LEVEL_NAME = r"(?m)^(\w+)(?:/|\.py,)"
+_adopted: set[str] = set()  # installed packages that are the user's own; see `adopt_package`
+
+
+# --- modules and functions ------------------------------------------------------------------------
 
 
 def globals_in(module: object) -> dict[str, Any]:
     """Return a module's globals without loading a lazy module; empty for any other object."""
-    is_module = issubclass(type(module), ModuleType)
-    known: dict[str, Any] = _MODULE_DICT.__get__(module) if is_module else {}
-    return known
+    if not issubclass(type(module), ModuleType):
+        return {}
+    namespace: dict[str, Any] = _MODULE_DICT.__get__(module)
+    return namespace
 
 
-def definitions_in(module: str, texts: Iterable[str]) -> set[str]:
-    """Return the callables of a loaded module that these strings name, as in ``envs.grid:Grid``."""
-    known = globals_in(sys.modules.get(module))
-    words = {word for text in texts if text != module for word in re.split("[.:]", text)}
-    return {f"{module}:{word}" for word in words if callable(known.get(word))}
-
-
-def is_installed(path: str) -> bool:
-    """Whether this file belongs to Python or to a library. An editable install does not."""
-    path = slashed(path)
-    return path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)) or any(p in path for p in _INSTALLED)
-
-
-def is_in_library(path: str) -> bool:
-    """Return whether a file is installed, and is not part of a package of the user's."""
-    return is_installed(path) and not is_in_adopted_package(path)
-
-
-def is_in_adopted_package(path: str) -> bool:
-    """Return whether a file is in an installed package that is treated as the user's own code.
-
-    That applies to a package that decorates its own functions for caching (`adopt_package`).
-    """
-    return slashed(path).rpartition("-packages/")[2].partition("/")[0] in _adopted
-
-
-def directories_of(package: str) -> list[str]:
-    """Return the directories of a loaded package of the user's; none for any other string."""
-    known = globals_in(sys.modules.get(package))
-    return list(known.get("__path__", ())) if known and _is_users_module(known) else []
-
-
-def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
-    """Return whether this is the user's own code, whose contents are hashed into keys.
-
-    Of a library's code, only the name is hashed.
-    """
-    kind: type = type(thing)  # `isinstance` would load a lazy module
-    if issubclass(kind, type):
-        return _is_users_class(thing)
-    if issubclass(kind, ModuleType):
-        return _is_users_module(globals_in(thing))
-    if isinstance(thing, FunctionType):
-        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
-        return _is_users_module(thing.__globals__)
-    return _is_users_class(thing) if isinstance(thing, type) else _is_users_module(vars(thing))
-
-
-@lru_cache(MAX_CLASSES)
-def _is_users_class(kind: type) -> bool:
-    if module_of(native_base(kind)) == module_of(kind):  # of an extension
-        return False
-    if not isinstance(name := module_of(kind), str):  # a property, in the proxies of wrapt
-        return False
-    return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
-
-
-def is_user_frame(frame: FrameType) -> bool:
-    """Return whether a frame runs the user's own code."""
-    return _is_users_module(frame.f_globals)
-
-
-def _is_users_module(namespace: Mapping[str, Any]) -> bool:
-    package = _package_of(namespace)
-    if package in SCRIPTS or package in _adopted:
-        return True
-    # A submodule of an extension has no file of its own.
-    for candidate in (namespace, globals_in(sys.modules.get(package))):
-        if path := candidate.get("__file__") or next(iter(candidate.get("__path__", ())), None):
-            return not _is_library(package, slashed(str(path)))
-    return package not in sys.stdlib_module_names
-
-
-@lru_cache(MAX_MODULES)
-def _is_library(package: str, path: str) -> bool:
-    if is_installed(path) or path.endswith((".so", ".pyd")):
-        return True
-    # ``pip install --target`` puts libraries anywhere, even beside the user's modules.
-    segments = path.removesuffix(".py").split("/")
-    roots = ("/".join(segments[:at]) for at, segment in enumerate(segments) if segment == package)
-    return any(package in _installed_in(root) for root in roots)
-
-
-@lru_cache(MAX_MODULES)
-def _installed_in(directory: str) -> frozenset[str]:
-    """Return the top-level packages that an installer has put into this directory."""
-    found = set[str]()
-    with suppress(OSError, ValueError):
-        for record in Path(directory).glob("*.dist-info/RECORD"):
-            found.update(re.findall(r"(?m)^(\w+)(?:/|\.py,)", record.read_text("utf-8")))
-    return frozenset(found)
+def module_name(namespace: Mapping[str, Any]) -> str:
+    """Return the name of the module with these globals, the same in every process."""
+    name = namespace.get("__name__")
+    if not name or name in SCRIPTS:  # a worker process may give the script another name
+        return SCRIPT
+    return POSIX_NAMES.get(name) or str(name)
 
 
 def _package_of(namespace: Mapping[str, Any]) -> str:
     return str(namespace.get("__name__")).partition(".")[0]
 
 
-def is_user_package(name: str) -> bool:
-    """Return whether a top-level package is the user's own, without importing it."""
-    if (module := sys.modules.get(name)) is not None:
-        return _is_users_module(globals_in(module) or {"__name__": name})
-    if (spec := find_spec(name)) is None:
-        return False
-    file = spec.has_location and spec.origin
-    path = spec.submodule_search_locations or ()
-    return _is_users_module({"__name__": name, "__file__": file, "__path__": path})
+def definitions_in(module: str, texts: Iterable[str]) -> set[str]:
+    """Return the callables of a loaded module that these strings name, as in ``envs.grid:Grid``."""
+    namespace = globals_in(sys.modules.get(module))
+    words = {word for text in texts if text != module for word in re.split("[.:]", text)}
+    return {f"{module}:{word}" for word in words if callable(namespace.get(word))}
+
+
+def directories_of(package: str) -> list[str]:
+    """Return the directories of a loaded package of the user's; none for any other string."""
+    namespace = globals_in(sys.modules.get(package))
+    if namespace and _is_user_module(namespace):
+        return list(namespace.get("__path__", ()))
+    return []
 
 
 def innermost(function: Any) -> Any:
     """Return the function inside all decorators, partials and bound methods."""
-    while isinstance(function := inspect.unwrap(function), partial):
-        function = function.func
+    function = inspect.unwrap(function)
+    while isinstance(function, partial):
+        function = inspect.unwrap(function.func)
     return getattr(function, "__func__", function)
 
 
@@ -172,9 +98,134 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspe
 
 
 def _globals_of(function: Any) -> Mapping[str, Any]:
+    """Return the globals of the module that defines a function or another callable."""
     inner = innermost(function)
-    known: Mapping[str, Any] = getattr(sys.modules.get(module_of(inner)), "__dict__", {})
-    return getattr(inner, "__globals__", known)
+    module = sys.modules.get(module_of(inner))
+    module_globals: Mapping[str, Any] = getattr(module, "__dict__", {})
+    return getattr(inner, "__globals__", module_globals)
+
+
+# --- the user's code, and libraries ---------------------------------------------------------------
+
+
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to Python or to a library. An editable install does not."""
+    path = slashed(path)
+    if path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)):
+        return True
+    return any(directory in path for directory in _INSTALL_DIRECTORIES)
+
+
+def is_in_library(path: str) -> bool:
+    """Return whether a file is installed, and is not part of a package of the user's."""
+    return is_installed(path) and not is_in_adopted_package(path)
+
+
+def is_in_adopted_package(path: str) -> bool:
+    """Return whether a file is in an installed package that is treated as the user's own code.
+
+    That applies to a package that decorates its own functions for caching (`adopt_package`).
+    """
+    below_site_packages = slashed(path).rpartition("-packages/")[2]
+    package = below_site_packages.partition("/")[0]
+    return package in _adopted
+
+
+def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
+    """Return whether a function, class or module is the user's own, rather than a library's.
+
+    Keys contain a hash of the user's code, but only the names of a library's.
+    """
+    kind: type = type(thing)  # `isinstance` would load a lazy module
+    if issubclass(kind, type):
+        return _is_user_class(thing)
+    if issubclass(kind, ModuleType):
+        return _is_user_module(globals_in(thing))
+    if isinstance(thing, FunctionType):
+        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
+        return _is_user_module(thing.__globals__)
+
+    # What remains is a proxy that poses as a class or a module.
+    if isinstance(thing, type):
+        return _is_user_class(thing)
+    return _is_user_module(vars(thing))
+
+
+@lru_cache(MAX_CLASSES)
+def _is_user_class(kind: type) -> bool:
+    name = module_of(kind)
+    is_from_extension_module = module_of(native_base(kind)) == name
+    # In wrapt's proxy classes, ``__module__`` is a property instead of a string.
+    if is_from_extension_module or not isinstance(name, str):
+        return False
+    return _is_user_module(globals_in(sys.modules.get(name)) or {"__name__": name})
+
+
+def is_user_frame(frame: FrameType) -> bool:
+    """Return whether a frame runs the user's own code."""
+    return _is_user_module(frame.f_globals)
+
+
+def is_user_package(name: str) -> bool:
+    """Return whether a top-level package is the user's own, without importing it."""
+    module = sys.modules.get(name)
+    if module is not None:
+        return _is_user_module(globals_in(module) or {"__name__": name})
+
+    spec = find_spec(name)
+    if spec is None:
+        return False
+
+    # These are the globals that the module would have if it were imported.
+    namespace = {
+        "__name__": name,
+        "__file__": spec.origin if spec.has_location else None,
+        "__path__": spec.submodule_search_locations or (),
+    }
+    return _is_user_module(namespace)
+
+
+def _is_user_module(namespace: Mapping[str, Any]) -> bool:
+    """Return whether the module with these globals is the user's own, judging by its location."""
+    package = _package_of(namespace)
+    if package in SCRIPTS or package in _adopted:
+        return True
+
+    # A submodule of a C extension has no file of its own, so its top-level package decides.
+    location = _location_of(namespace) or _location_of(globals_in(sys.modules.get(package)))
+    if location:
+        return not _is_library_location(package, slashed(str(location)))
+    return package not in sys.stdlib_module_names
+
+
+def _location_of(namespace: Mapping[str, Any]) -> Any:
+    """Return a module's file, or the first directory of a namespace package, or None."""
+    return namespace.get("__file__") or next(iter(namespace.get("__path__", ())), None)
+
+
+@lru_cache(MAX_MODULES)
+def _is_library_location(package: str, path: str) -> bool:
+    """Return whether a file of this top-level package is compiled, or was put there by pip."""
+    if is_installed(path) or path.endswith((".so", ".pyd")):
+        return True
+
+    # ``pip install --target`` puts libraries anywhere, even beside the user's modules. Look for its
+    # records in each directory that may contain the package.
+    segments = path.removesuffix(".py").split("/")
+    for index, segment in enumerate(segments):
+        if segment == package and package in _packages_installed_in("/".join(segments[:index])):
+            return True
+    return False
+
+
+@lru_cache(MAX_MODULES)
+def _packages_installed_in(directory: str) -> frozenset[str]:
+    """Return the top-level packages that an installer has put into this directory."""
+    packages: set[str] = set()
+    with suppress(OSError, ValueError):
+        for record in Path(directory).glob("*.dist-info/RECORD"):
+            packages.update(re.findall(_TOP_LEVEL_NAME, record.read_text("utf-8")))
+    return frozenset(packages)
 
 
 def adopt_package(function: Any) -> None:
@@ -182,20 +233,44 @@ def adopt_package(function: Any) -> None:
 
     An application is often installed on its workers, and must have the same keys as its checkout.
     """
-    known = _globals_of(function)
+    namespace = _globals_of(function)
+    package = _package_of(namespace)
+    if package in sys.stdlib_module_names or package == "tiercluster":
+        return
+
+    # Otherwise, the user is caching a library's function, as in ``cached(requests.get)``.
+    if _is_on_call_stack(namespace) and not _is_user_module(namespace):
+        _adopted.add(package)
+        _is_user_class.cache_clear()
+
+
+def _is_on_call_stack(namespace: Mapping[str, Any]) -> bool:
+    """Return whether code of the module with these globals is running in this thread."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is not known:
+    while frame is not None:
+        if frame.f_globals is namespace:
+            return True
         frame = frame.f_back
-    is_standard = _package_of(known) in (*sys.stdlib_module_names, "tiercluster")
-    if frame is not None and not is_standard and not _is_users_module(known):
-        _adopted.add(_package_of(known))
-        _is_users_class.cache_clear()
+    return False
 
 
-def module_name(namespace: Mapping[str, Any]) -> str:
-    """Return the name of the module with these globals, the same in every process."""
-    name = namespace.get("__name__") or SCRIPT
-    return SCRIPT if name in SCRIPTS else POSIX_NAMES.get(name) or str(name)
+# --- scripts and checkouts ------------------------------------------------------------------------
+
+
+def script_of(function: Any) -> Mapping[str, Any]:
+    """Return the globals of the script or notebook that defines a function; empty for a module."""
+    namespace = _globals_of(function)
+    return namespace if module_name(namespace) == SCRIPT else {}
+
+
+def file_of(script: Mapping[str, Any]) -> str | None:
+    """Return the path of the script with these globals, or None."""
+    # Python deletes ``__file__`` after the script's last line, while threads and exit handlers may
+    # still run. The loader keeps the path.
+    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
+    if not file or file == "<stdin>":
+        return None
+    return os_path.normpath(file)
 
 
 def home_of(function: Any) -> Home:
@@ -205,17 +280,11 @@ def home_of(function: Any) -> Home:
     directory. For a function of an imported module, the `Home` is empty.
     """
     script = script_of(function)
-    return _home_with(script) if script else Home()
+    return _home_of_script(script) if script else Home()
 
 
-def _home_with(script: Mapping[str, Any]) -> Home:
-    return home_at(os_path.abspath(file_of(script) or ""))
-
-
-def script_of(function: Any) -> Mapping[str, Any]:
-    """Return the globals of the script or notebook that defines a function; empty for a module."""
-    known = _globals_of(function)
-    return known if module_name(known) == SCRIPT else {}
+def _home_of_script(script: Mapping[str, Any]) -> Home:
+    return home_at(os_path.abspath(file_of(script) or os_path.curdir))
 
 
 def checkout_of(function: Any) -> str:
@@ -226,121 +295,157 @@ def checkout_of(function: Any) -> str:
     return "" if script_of(function) else checkout_with(_globals_of(function))
 
 
-def checkout_with(known: Mapping[str, Any]) -> str:
+def checkout_with(namespace: Mapping[str, Any]) -> str:
     """Return the root directory of the project of the module or script with these globals."""
-    if (name := module_name(known)) == SCRIPT:
-        return _home_with(known).checkout
-    file = known.get("__file__")
-    return _checkout(name, str(file)) if file else ""
+    name = module_name(namespace)
+    if name == SCRIPT:
+        return _home_of_script(namespace).checkout
+
+    file = namespace.get("__file__")
+    return _find_project_root(name, str(file)) if file else ""
 
 
 @lru_cache(MAX_MODULES)
-def _checkout(module: str, file: str) -> str:
+def _find_project_root(module: str, file: str) -> str:
+    """Return the root directory of the project that contains a module, with a final slash.
+
+    For "shop.db" in /app/src/shop/db.py, that is "/app/". The result is empty if it would be the
+    root of the file system.
+    """
+    # Go up one directory for each part of the module's name, to reach the entry in `sys.path`.
     root = os_path.abspath(file).removesuffix("/__init__.py")
     for _ in module.split("."):
         root = os_path.dirname(root)
-    above = os_path.dirname(root)
-    if not is_project(root, file) and (root.endswith("/src") or is_project(above, file)):
-        root = above
-    return "" if root.endswith("/") else root + "/"
+
+    # The packages may be in a subdirectory of the project, usually ``src``.
+    parent = os_path.dirname(root)
+    if not is_project(root, file) and (root.endswith("/src") or is_project(parent, file)):
+        root = parent
+
+    is_file_system_root = root.endswith("/")
+    return "" if is_file_system_root else root + "/"
 
 
 def portable_path(path: str, checkout: str) -> str:
     """Return a path in a form that is the same in every checkout of the project.
 
-    The checkout's directory is replaced by a NUL, which no real path has. A path outside the
-    checkout is unchanged.
+    The checkout's directory, which must end with a slash, is replaced by a NUL character, which no
+    real path has. A path outside the checkout is returned unchanged.
     """
-    name = slashed(path)
-    if checkout and "/.." in name:
-        name = _without_detour(name, checkout)
-    is_inside = checkout and (name + "/").startswith(checkout)
-    return "\0" + name[len(checkout) - 1 :] if is_inside else path
-
-
-def _without_detour(path: str, checkout: str) -> str:
-    """Shorten a path that reaches the checkout through "..", as with that entry in `sys.path`."""
-    detour = re.match(r"[^\0]*?(/\.\.)+(?=/|$)", path)
-    if detour is None or not checkout.startswith(f"{os_path.normpath(detour[0])}/"):
+    if not checkout:
         return path
-    start = os_path.normpath(detour[0])
-    direct = start + path[detour.end() :]
-    is_same = os_path.realpath(start) == os_path.realpath(detour[0])  # not so after a link
-    return direct if is_same and f"{direct}/".startswith(checkout) else path
+
+    normalized = slashed(path)
+    if "/.." in normalized:
+        normalized = _resolve_leading_parents(normalized, checkout)
+
+    is_inside_checkout = f"{normalized}/".startswith(checkout)
+    if not is_inside_checkout:
+        return path
+    return "\0" + normalized.removeprefix(checkout.removesuffix("/"))
 
 
-def file_of(script: Mapping[str, Any]) -> str | None:
-    """Return the path of the script with these globals, or None.
+def _resolve_leading_parents(path: str, checkout: str) -> str:
+    """Simplify a path that reaches the checkout through "..", as in /app/notebooks/../data.
 
-    It falls back to the loader's path, because Python deletes ``__file__`` after the script's last
-    line, while threads and exit handlers still run.
+    Such paths arise from ``sys.path.append("..")``. Any other path is returned unchanged.
     """
-    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
-    return file and (None if file == "<stdin>" else os_path.normpath(file))
+    match = re.match(r"[^\0]*?(/\.\.)+(?=/|$)", path)  # up to the end of the first run of "/.."
+    if match is None:
+        return path
+
+    detour = match[0]
+    destination = os_path.normpath(detour)
+    if not checkout.startswith(f"{destination}/"):
+        return path
+
+    # After a symbolic link, ".." leads somewhere else than the text suggests.
+    if os_path.realpath(destination) != os_path.realpath(detour):
+        return path
+
+    direct_path = destination + path.removeprefix(detour)
+    return direct_path if f"{direct_path}/".startswith(checkout) else path
+
+
+# --- the names of classes -------------------------------------------------------------------------
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
-    """Return a class's module and name, and for a script's class also the script's name.
+    """Return the names that identify a class in any process: its module, its name and its script.
 
-    A pickled copy of the class in a worker process carries these in an attribute, which
-    `label_script_classes` has set.
+    Args:
+        kind: The class.
+        may_be_replaced: Accept a class whose name now belongs to a newer one, as after a reload.
+
+    Raises:
+        TypeError: The class cannot be looked up by its name.
     """
-    if native_base(kind) is kind:
+    if native_base(kind) is kind:  # implemented in C
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
-        return [_name_of(kind, may_be_replaced)]
-    if label := note_copy(kind):
-        return [*label]
+        return [_importable_name(kind, may_be_replaced)]
+
+    # A worker process gets a pickled copy of a script's class, which carries the original's names.
+    original_names = note_copy(kind)
+    if original_names:
+        return list(original_names)
+
+    # All scripts are called ``__main__``, so the file name has to tell them apart.
     scope = current_scope.get()
-    return [_name_of(kind, may_be_replaced), _script_name(scope.script if scope else {})]
+    script_name = _script_file_name(scope.script if scope else None)
+    return [_importable_name(kind, may_be_replaced), script_name]
 
 
-def _name_of(kind: type, may_be_replaced: bool) -> str:
+def _importable_name(kind: type, may_be_replaced: bool) -> str:
     """Return the name by which a class can be looked up, as ``module:qualname``.
 
     Args:
         kind: The class.
         may_be_replaced: Accept a class of the user's whose name now belongs to a newer class, after
-            a reload or the rerun of a cell.
+            a reload or the rerun of a notebook cell.
     """
-    found = class_named(name := f"{module_of(kind)}:{kind.__qualname__}")
-    is_known = found is kind or (may_be_replaced and found is not None and is_user_code(kind))
-    return name if is_known else name_of(kind)
+    name = f"{module_of(kind)}:{kind.__qualname__}"
+    current_class = class_named(name)
+    if current_class is kind:
+        return name
+    if may_be_replaced and current_class is not None and is_user_code(kind):
+        return name
+    return name_of(kind)  # this raises TypeError if the class has no other name either
 
 
-def _script_name(script: Mapping[str, Any]) -> str | None:
-    """Return a script's file name; None if it has no file.
+def _script_file_name(script_globals: Mapping[str, Any] | None = None) -> str | None:
+    """Return the file name of a script, by default the running one; None if it has no file."""
+    file = file_of(script_globals or vars(sys.modules[SCRIPT]))
+    return os_path.basename(file) if file else None
 
-    ``script`` holds the script's globals. If it is empty, the running script is meant.
+
+def label_script_classes(container: Any = None, prefix: str = "") -> None:
+    """Store the identity of each class of the running script in an attribute of that class.
+
+    joblib's workers get pickled copies of these classes, which cannot be looked up by name. The
+    attribute travels with a copy, so that workers derive the same keys as the script.
+
+    Args:
+        container: The class whose nested classes to label. By default, the script itself.
+        prefix: The start of the qualified names of the classes in ``container``.
     """
-    file = file_of(script or vars(sys.modules[SCRIPT]))
-    return file and os_path.basename(file)
+    if container is None:
+        container = sys.modules[SCRIPT]
 
-
-def label_script_classes(within: Any = None, outer: str = "") -> None:
-    """Let worker processes derive the same keys as the script for instances of its classes.
-
-    Each class at the script's top level, or nested in such a class, gets a *label*: an attribute
-    with the names of the class and of the script.
-
-    joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
-    lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
-    the same keys as the script.
-    """
-    for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
-        is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
-        if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
-            label_script_class(kind)
-            label_script_classes(kind, f"{kind.__qualname__}.")
+    for name, value in list(vars(container).items()):
+        is_class = issubclass(type(value), type)  # `isinstance` would run the code of a proxy
+        # Skip imported classes, and aliases of classes that are defined elsewhere.
+        if is_class and module_of(value) == SCRIPT and value.__qualname__ == prefix + name:
+            label_script_class(value)
+            label_script_classes(value, prefix=f"{value.__qualname__}.")
 
 
 def label_script_class(kind: type) -> None:
     """Store a class's name and its script's name in an attribute of the class.
 
     Pickled copies keep the attribute, so worker processes derive the same cache keys as the script.
-
     The script must define the class, now or in a moment, under the class's own name.
     """
     if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
-            set_label(kind, _script_name({}))
+            set_label(kind, _script_file_name())

@@ -1,6 +1,8 @@
-"""The project that a script or notebook belongs to, by a name that is the same in all checkouts.
+"""Finds a script's *home*: a name for its location that is the same in all checkouts of a project.
 
-Git's files are only read. The program ``git`` would run commands that a repository's settings name.
+All scripts are called ``__main__``, so keys tell them apart by their homes, such as
+"shop/jobs/train.py". Git's files are only read: the program ``git`` would run commands that a
+repository's settings name.
 
 See docs/design/keys.md#scripts.
 """
@@ -26,11 +28,11 @@ NAME_CHARS: Final = 12  # the length of a hash that names a repository
 
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
 _REMOTE = re.compile(r'^\[remote "(.+)"\]\n(?:[^\[\n].*\n|\n)*?\s*url *= *(.+)', re.MULTILINE)
-_LOG_ENTRY = re.compile(r"[0-9a-f]+ ([0-9a-f]+) ")  # the commits before and after
+_REFLOG_ENTRY = re.compile(r"[0-9a-f]+ ([0-9a-f]+) ")  # the commits before and after
 
 
 class Home(NamedTuple):
-    """Where a script or a notebook is.
+    """The location of a script or a notebook. Pickles of cached functions contain this class.
 
     Attributes:
         name: The name of its project and its path there. Outside any project, its whole path.
@@ -46,106 +48,144 @@ class Home(NamedTuple):
 @lru_cache(MAX_HOMES)
 def home_at(path: str) -> Home:
     """Find the project that contains the script or notebook directory at this absolute path."""
-    return next(possible_homes(path))._replace(path=path)
+    best = next(possible_homes(path))
+    return best._replace(path=path)
 
 
 def possible_homes(path: str) -> Iterator[Home]:
-    """Yield a script's home, and then those that it had while its project was less complete."""
-    above = [folder for folder in (Path(path), *Path(path).parents) if folder.name]
-    folders = [folder for folder in above if is_project(folder, path)]
-    # A pyproject.toml without a name mostly configures a tool for a part of a repository.
-    for folder in folders:
-        if _is_trusted(folder / "pyproject.toml", path) and (name := _declared_name(folder)):
-            yield _within(folder, name, path)
-        if _is_trusted(folder / ".git", path):
-            yield from (_within(folder, name, path) for name in _repository_names(folder) if name)
-    yield from (_within(folder, folder.name, path) for folder in folders)
-    yield Home(path)
+    """Yield the names that a script's location may have, the best first.
+
+    The first one is used for new results. The script may have had the others earlier, for example
+    before its project got a pyproject.toml or a Git remote.
+    """
+    ancestors = [folder for folder in (Path(path), *Path(path).parents) if folder.name]
+    projects = [folder for folder in ancestors if is_project(folder, path)]
+
+    for folder in projects:
+        for project_name in _project_names(folder, path):
+            yield _home_in_project(path, folder, project_name)
+
+    # A project without a name is a poor choice: it often only configures a tool for a subfolder.
+    for folder in projects:
+        yield _home_in_project(path, folder, project_name=folder.name)
+
+    yield Home(name=path)
 
 
-def _within(folder: Path, name: str, path: str) -> Home:
-    return Home(name + path.removeprefix(slashed(folder)), f"{slashed(folder)}/")
+def _project_names(folder: Path, script_path: str) -> Iterator[str]:
+    """Yield the names that a project's pyproject.toml and Git repository give it, in that order."""
+    if _is_trusted(folder / "pyproject.toml", script_path):
+        declared_name = _name_in_pyproject(folder)
+        if declared_name:
+            yield declared_name
+
+    if _is_trusted(folder / ".git", script_path):
+        yield from (name for name in _repository_names(folder) if name)
 
 
-def is_project(folder: str | Path, code: str) -> bool:
-    """Whether the folder is a project to which the file or directory ``code`` may belong."""
-    return any(_is_trusted(Path(folder, name), code) for name in _PROJECT_FILES)
+def _home_in_project(script_path: str, folder: Path, project_name: str) -> Home:
+    root = slashed(folder)
+    return Home(name=project_name + script_path.removeprefix(root), checkout=f"{root}/")
 
 
-def _is_trusted(file: Path, code: str) -> bool:
-    """Whether the file exists, and has an owner who could edit the code anyway.
+def is_project(folder: str | Path, code_path: str) -> bool:
+    """Return whether a folder is a project to which the code at ``code_path`` may belong."""
+    return any(_is_trusted(Path(folder, name), code_path) for name in _PROJECT_FILES)
+
+
+def _is_trusted(project_file: Path, code_path: str) -> bool:
+    """Return whether a file such as ``.git`` exists, and has an owner who could edit the code.
 
     In a shared folder such as /tmp, anybody can put a ``.git`` above the scripts of others.
     """
     try:
-        status = os.lstat(file)
-        if status.st_uid in (0, system.geteuid()):
+        file_status = os.lstat(project_file)
+        if file_status.st_uid in (0, system.geteuid()):  # root, or the current user
             return True
-        of_code = os.lstat(os_path.realpath(code))
+        code_status = os.lstat(os_path.realpath(code_path))
     except (OSError, ValueError):
         return False
-    is_of_group = status.st_gid == of_code.st_gid and bool(of_code.st_mode & stat.S_IWGRP)
-    return status.st_uid == of_code.st_uid or is_of_group
+
+    has_same_owner = file_status.st_uid == code_status.st_uid
+    has_same_group = file_status.st_gid == code_status.st_gid
+    group_may_edit_code = bool(code_status.st_mode & stat.S_IWGRP)
+    return has_same_owner or (has_same_group and group_may_edit_code)
 
 
-def _declared_name(folder: Path) -> str:
-    if not (text := _text_of(folder / "pyproject.toml")):
-        return ""
+def _name_in_pyproject(folder: Path) -> str | None:
+    """Return the project name that a folder's pyproject.toml declares, if any."""
+    text = _read_text_or_empty(folder / "pyproject.toml")
+    if not text:
+        return None
+
     import tomllib  # noqa: PLC0415 - slow to import, and many scripts have no such file
 
     with suppress(tomllib.TOMLDecodeError):
         match tomllib.loads(text):
             case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
                 return name
-    return ""
+    return None
 
 
-def _repository_names(folder: Path) -> Iterator[str]:
-    """Yield the names of a Git repository. The first is the same in all its clones.
-
-    Only the last segment of the origin's URL is used: it is the same for SSH, HTTPS and forks.
-    """
+def _repository_names(checkout: Path) -> Iterator[str]:
+    """Yield possible names for a Git repository, starting with one that all its clones share."""
+    # A checkout may be a clone of another local checkout. Follow that chain to its end.
     for _ in range(MAX_CLONES):
-        repository = _repository_of(folder)
-        if not (origin := _origin_of(repository)):
+        git_directory = _git_directory_of(checkout)
+        origin = _origin_url(git_directory)
+        if not origin:
             break
-        folder /= origin
-        if not os_path.exists(folder / ".git"):  # else it is another checkout
-            yield re.split("[/:]", slashed(origin))[-1].removesuffix(".git").lower()
+
+        checkout = checkout / origin
+        is_local_checkout = os_path.exists(checkout / ".git")
+        if not is_local_checkout:
+            # The last segment of the URL is the same for SSH, HTTPS and forks.
+            last_segment = re.split("[/:]", slashed(origin))[-1]
+            yield last_segment.removesuffix(".git").lower()
             break
-    yield from _names_without_origin(repository)
+
+    yield from _names_without_origin(git_directory)
 
 
-def _origin_of(repository: Path) -> str:
-    """Return the URL of the remote "origin", or else of the first remote; empty if none."""
-    urls: dict[str, str] = dict(_REMOTE.findall(_text_of(repository / "config")))
-    url = urls.get("origin") or next(iter(urls.values()), "")
+def _origin_url(git_directory: Path) -> str | None:
+    """Return the URL of the remote "origin", or else of the first remote, if there is any."""
+    config = _read_text_or_empty(git_directory / "config")
+    urls_by_remote: dict[str, str] = dict(_REMOTE.findall(config))
+    if not urls_by_remote:
+        return None
+
+    url = urls_by_remote.get("origin") or next(iter(urls_by_remote.values()))
     return url.strip('" ').rstrip("/").removesuffix("/.git")
 
 
-def _repository_of(folder: Path) -> Path:
-    """Return the Git directory of a checkout.
+def _git_directory_of(checkout: Path) -> Path:
+    """Return the directory in which Git keeps a checkout's repository, usually ``.git``.
 
-    In a worktree, ``.git`` is a file that leads to the repository in two steps.
+    In a worktree, ``.git`` is a file that names another directory. The file ``commondir`` in there
+    then leads to the repository.
     """
-    link = _text_of(folder / ".git").removeprefix("gitdir:").strip()
-    own = folder / (link or ".git")
-    return Path(os_path.normpath(own / _text_of(own / "commondir").strip()))
+    worktree_link = _read_text_or_empty(checkout / ".git").removeprefix("gitdir:").strip()
+    directory = checkout / (worktree_link or ".git")
+    common_directory = _read_text_or_empty(directory / "commondir").strip()
+    return Path(os_path.normpath(directory / common_directory))
 
 
-def _names_without_origin(repository: Path) -> Iterator[str]:
-    """Yield the names of a repository that need no remote, the best first.
+def _names_without_origin(git_directory: Path) -> Iterator[str]:
+    """Yield names for a Git repository that do not depend on a remote, the most stable first."""
+    # The oldest commit in the reflog stays the same when the repository is moved.
+    oldest_entry = _REFLOG_ENTRY.match(_read_text_or_empty(git_directory / "logs/HEAD"))
+    if oldest_entry:
+        yield oldest_entry[1][:NAME_CHARS]
 
-    They are the oldest commit in the reflog, a hash of the location, and the name of the folder.
-    """
-    if oldest := _LOG_ENTRY.match(_text_of(repository / "logs/HEAD")):
-        yield oldest[1][:NAME_CHARS]
-    if any(os_path.exists(repository / name) for name in ("index", "packed-refs")):
-        yield sha256(os.fsencode(os_path.realpath(repository))).hexdigest()[:NAME_CHARS]
-    yield repository.parent.name
+    is_in_use = any(os_path.exists(git_directory / name) for name in ("index", "packed-refs"))
+    if is_in_use:
+        location = os.fsencode(os_path.realpath(git_directory))
+        yield sha256(location).hexdigest()[:NAME_CHARS]
+
+    yield git_directory.parent.name
 
 
-def _text_of(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     """Return the text of a file; empty if the path is not a readable file."""
     with suppress(OSError, ValueError):
         return path.read_text("utf-8", "replace") if path.is_file() else ""

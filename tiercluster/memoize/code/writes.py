@@ -1,9 +1,9 @@
-"""What code writes, and whether it looks first: the form of loading on first use.
+"""Finds what a function writes to, and whether it checks first, as lazy loading does.
 
     if self._model is None:         if name not in _models:
         self._model = load(NAME)        _models[name] = load(name)
 
-`reach.loads` judges variables by it, and `hashing.cache_attributes` the attributes of arguments.
+`reach.loads` uses this to judge variables, and `hashing.cache_attributes` to judge attributes.
 """
 
 from __future__ import annotations
@@ -19,11 +19,16 @@ from .bytecode import ITEM, MAX_CODES, Access, Use, analyze, statements_of
 
 RECORDERS: Final = ("append", "appendleft", "extend", "add", "update", "clear")  # return nothing
 FILLERS: Final = (*RECORDERS, "setdefault")
-_LOOKUPS = ("hasattr", "getattr")
+_ATTRIBUTE_CHECKS = ("hasattr", "getattr")
 
 
 class Write(NamedTuple):
-    """A write to a name, and whether its value has arguments that do not select its place."""
+    """A write to a variable, an attribute or a container of this name.
+
+    Attributes:
+        is_from_arguments: The value depends on a parameter that does not also select where it is
+            stored. That is so for ``self.limit = limit``, but not for ``memo[key] = load(key)``.
+    """
 
     name: str
     is_from_arguments: bool
@@ -31,52 +36,87 @@ class Write(NamedTuple):
 
 @lru_cache(MAX_CODES)
 def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
-    """Return whether code reads something before ``writer``, which it is or calls, writes it."""
-    if code is not writer and writer.co_name not in analyze(code).names_read:
+    """Return whether ``code`` reads a variable or attribute before ``writer`` writes to it.
+
+    ``writer`` is either the code itself, or a function that it calls. For example, this holds for
+    ``if self.model is None: self.load()`` and a method ``load`` that assigns ``self.model``.
+    """
+    calls_writer = code is not writer
+    if calls_writer and writer.co_name not in analyze(code).names_read:
         return False
-    written = {write.name for write in writes_in(writer)}
+
+    not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
-            words = use.name, *use.path
-            if code is not writer and words[-1] == writer.co_name:
-                return False
-            written.discard(_target_of(use))
-            if written and (use.name in _LOOKUPS or written.intersection(words)):
+            names = (use.name, *use.path)
+            if calls_writer and names[-1] == writer.co_name:
+                return False  # the call comes before any check
+
+            not_yet_written.discard(_written_name(use))
+            may_check_any_attribute = use.name in _ATTRIBUTE_CHECKS
+            if not_yet_written and (may_check_any_attribute or not_yet_written.intersection(names)):
                 return True
-        written.discard(statement.variable)
+        not_yet_written.discard(statement.variable)
     return False
 
 
 def writes_in(code: CodeType) -> Iterator[Write]:
-    """Yield the writes to globals, closure variables, attributes and containers."""
-    declared = inspect.getargs(code)
-    sources = defaultdict[str, set[str]](set)  # the parameters that each local is made from
-    for name in filter(None, (*declared.args, declared.varargs, declared.varkw)):
-        sources[name].add(name)
+    """Yield a function's writes to globals, closure variables, attributes and containers."""
+    local_names = (*code.co_varnames, *code.co_cellvars)
+    origins = _ParameterOrigins(code)
 
-    def parameters_in(uses: Sequence[Use]) -> set[str]:
-        return {name for use in uses if not use.is_global for name in sources[use.name]}
+    for statement in statements_of(code):
+        uses = statement.uses
+        if statement.variable in local_names:
+            origins.record_flow(uses, into=statement.variable)
+        elif statement.variable is not None:
+            yield Write(statement.variable, is_from_arguments=bool(origins.parameters_behind(uses)))
 
-    for uses, variable in statements_of(code):
-        if variable in (*code.co_varnames, *code.co_cellvars):
-            sources[variable] |= parameters_in(uses)
-        elif variable:
-            yield Write(variable, bool(parameters_in(uses)))
-        for at, use in enumerate(uses):
-            if name := _target_of(use):
-                # In ``owner[key] = value``, Python evaluates the owner and the key last.
-                place = uses[at:] if use.access is Access.WRITE else [use]
-                yield Write(name, not parameters_in(uses) <= parameters_in(place))
-                if name == use.name:  # a local container is filled
-                    sources[name] |= parameters_in(uses)
+        for index, use in enumerate(uses):
+            name = _written_name(use)
+            if name is None:
+                continue
+
+            # In ``owner[key] = value``, Python evaluates the owner and the key last.
+            destination = uses[index:] if use.access is Access.WRITE else [use]
+            only_in_value = origins.parameters_behind(uses) - origins.parameters_behind(destination)
+            yield Write(name, is_from_arguments=bool(only_in_value))
+
+            if name == use.name:  # a local container is filled, as in ``items.append(x)``
+                origins.record_flow(uses, into=name)
 
 
-def _target_of(use: Use) -> str:
-    """Return the variable or attribute that a use assigns or adds to; empty for a read."""
+class _ParameterOrigins:
+    """Tracks which of a function's parameters each of its local variables is computed from."""
+
+    def __init__(self, code: CodeType) -> None:
+        self._parameters_by_local: defaultdict[str, set[str]] = defaultdict(set)
+        declared = inspect.getargs(code)
+        for name in (*declared.args, declared.varargs, declared.varkw):
+            if name is not None:
+                self._parameters_by_local[name].add(name)
+
+    def parameters_behind(self, uses: Sequence[Use]) -> set[str]:
+        """Return the parameters that any of these variables is computed from."""
+        local_names = [use.name for use in uses if not use.is_global]
+        return {parameter for name in local_names for parameter in self._parameters_by_local[name]}
+
+    def record_flow(self, uses: Sequence[Use], into: str) -> None:
+        """Record that the local variable ``into`` is computed from these variables."""
+        self._parameters_by_local[into] |= self.parameters_behind(uses)
+
+
+def _written_name(use: Use) -> str | None:
+    """Return the variable or attribute that a use assigns or adds to, or None for a read.
+
+    For both ``self.items[key] = x`` and ``self.items.append(x)``, that is "items".
+    """
     if use.access is Access.WRITE:
-        path = *use.path, use.target
+        path = use.full_path
     elif use.path and use.path[-1] in FILLERS:
         path = use.path[:-1]
     else:
-        return ""
-    return next((name for name in reversed(path) if name not in (ITEM, "")), use.name)
+        return None
+
+    attributes = [name for name in path if name != ITEM]
+    return attributes[-1] if attributes else use.name

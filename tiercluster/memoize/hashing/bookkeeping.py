@@ -19,8 +19,12 @@ BOOKKEEPING: Final[Mapping[str, tuple[str, ...]]] = {
     "faiss.IndexBinary": ("referenced_objects",),
     "scipy": ("_has_sorted_indices", "_has_canonical_format"),
     "sentence_transformers": (
-        "model_card_data", "_model_card_vars", "_model_card_text",
-        "_prompt_length_mapping", "_method_signature_cache", "_chat_template_suffix_cache",
+        "model_card_data",
+        "_model_card_vars",
+        "_model_card_text",
+        "_prompt_length_mapping",
+        "_method_signature_cache",
+        "_chat_template_suffix_cache",
     ),
     # Their first use turns off ``training``, which they never read. Their layers' flag is hashed.
     "sentence_transformers.CrossEncoder": ("training",),

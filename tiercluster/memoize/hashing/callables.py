@@ -11,6 +11,7 @@ from typing import Any
 from tiercluster.common.patching import unpatched
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_user_code, module_name
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES
 from tiercluster.values.classes import module_of, native_base
 
@@ -21,13 +22,13 @@ _WRAPPED_ATTRIBUTES = ("__wrapped__", "py_func", "pyfunc")
 _UFUNC_MODULES = ("numpy", "scipy.special")
 
 
-def function_name(function: FunctionType) -> str:
+def function_symbol(function: FunctionType) -> Symbol:
     """Return a function's name for use in a key. A lambda's name includes a hash of its code."""
     code = function.__code__
-    name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
+    name = f"{module_name(function.__globals__)}.{code.co_qualname}"
     if code.co_name == "<lambda>":
-        return f"{name} {analyze(code).digest.hex()[:8]}"
-    return name
+        name += f" {analyze(code).digest.hex()[:8]}"
+    return Symbol(SymbolKind.FUNCTION, name)
 
 
 def is_library_closure(function: FunctionType) -> bool:
@@ -77,9 +78,13 @@ def _look_up(module: Any, qualified_name: str) -> Any:
 
 def find_wrapped_function(wrapper: Any) -> Any:
     """Return the function inside a library's wrapper, such as `numpy.vectorize`, or None."""
-    kind: type = type(wrapper)
+    kind: Any = type(wrapper)
+    if is_user_code(kind):
+        return None
+
     # A function wrapper may pose as a function or method. Posing as anything else marks a proxy.
-    if is_user_code(kind) or wrapper.__class__ not in (kind, FunctionType, MethodType):
+    reported_class = wrapper.__class__
+    if reported_class not in (kind, FunctionType, MethodType):
         return None
     if module_of(kind) == "joblib.memory":
         return wrapper.func

@@ -85,7 +85,7 @@ _jars_in_use: list[_JarInUse] = []  # the oldest first
 @lru_cache(MAX_CLASSES)
 def may_be_client(kind: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    library_bases = [base for base in kind.__mro__ if not is_user_code(base)]
+    library_bases: list[type] = [base for base in kind.__mro__ if not is_user_code(base)]
     if not any(base.__name__.endswith(_CLIENT_SUFFIXES) for base in library_bases):
         return False
 
@@ -407,7 +407,7 @@ class _JarInUse:
             self._initial_values = _cookies_to_hash(jar, function)
 
     def record_received_cookies(self) -> None:
-        """Arrange for each cookie that a server has set since then to be hashed as it was before."""
+        """Make each cookie that a server has set since then be hashed as it was before."""
         with self.jar._cookies_lock:
             for cookie in set(self.jar) - self._initial_cookies:
                 is_from_server = bool(cookie.domain)  # the program's own cookies have no domain

@@ -15,6 +15,7 @@ from typing import Any, Final
 from weakref import ref
 
 from tiercluster.common.threads import fork_lock
+from tiercluster.memoize.symbols import Symbol
 
 MAX_HELD: Final = 1024  # limits the values kept alive; an older one is hashed like any other
 
@@ -33,7 +34,7 @@ class Constant:
     """
 
     digest: bytes
-    definitions: Sequence[tuple[str, ref[Any]]]
+    definitions: Sequence[tuple[Symbol, ref[Any]]]
     kinds: Collection[type]
     variables: Sequence[str]
     paths: Sequence[str]

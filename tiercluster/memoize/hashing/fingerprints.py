@@ -42,7 +42,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
-from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     class_identity,
@@ -51,6 +51,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import POSIX_NAMES, slashed
 from tiercluster.values.classes import (
     ALIAS,
@@ -303,7 +304,7 @@ class Description:
         self._labels = labels
         self._hash_by = hash_by
         self._checkout = checkout
-        self.definitions: dict[str, Any] = {}
+        self.definitions: dict[Symbol, Any] = {}
         self.paths: list[str] = []
         self.secrets: dict[str, str] = {}
         # References to the numbered objects of earlier values, by id, and those objects.
@@ -339,7 +340,7 @@ class Description:
         argument itself. Applied to nested values, it would hide the state of every object.
         """
         if type(value) in self._hash_by and type(value) in BUILT_IN_TYPES:
-            substitute = unshielded(self._hash_by[type(value)], value)
+            substitute = call_user_code(self._hash_by[type(value)], value)
             digest = digest_of(["identified", type(value).__name__, self.digest(substitute)])
             return Fingerprint(digest, digest)
 
@@ -1069,16 +1070,18 @@ class Description:
     def _describe_module(self, module: ModuleType) -> list[Any]:
         name = module_name(globals_in(module))
         self._note_module(name)
+        symbol = Symbol(SymbolKind.MODULE, name)
         if is_user_code(module):
-            return ["module", self._add_definition(module, f"module {name}")]
-        return ["module", f"module {name}"]
+            return ["module", self._add_definition(module, symbol)]
+        return ["module", str(symbol)]
 
     def _describe_callable(self, value: Any, max_depth: int) -> list[Any] | None:
         """Describe a function by its name. Return None for other callables, such as partials."""
         kind: Any = type(value)
         if issubclass(kind, StandsFor):  # another cached function
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
-            return ["cached", self._add_definition(value, f"the options of {name}")]
+            symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
+            return ["cached", self._add_definition(value, symbol)]
         if kind in _METHOD_DESCRIPTORS:  # such as `str.upper`
             return ["method", self._describe_class(value.__objclass__), value.__name__]
 
@@ -1091,7 +1094,7 @@ class Description:
             # Such a closure may lead to a whole application, as from a web request.
             if self._context.possible_handle is not None and callables.is_library_closure(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
-            return ["function", self._add_definition(value, callables.function_name(value))]
+            return ["function", self._add_definition(value, callables.function_symbol(value))]
 
         if kind in (MethodType, partial):
             return None
@@ -1106,8 +1109,8 @@ class Description:
         kind: type = type(wrapper)
         self._note_module(package_of(kind))
         if kind is LRU_CACHE_WRAPPER:
-            function_name = getattr(wrapper, "__name__", "a function")
-            self._add_definition(wrapper, f"the memo of {function_name}")
+            function_name = str(getattr(wrapper, "__name__", "a function"))
+            self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
 
         wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None for other libraries
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
@@ -1125,7 +1128,7 @@ class Description:
         )
         return ["wrapper", kind.__name__, functions, described_options]
 
-    def _add_definition(self, definition: Any, name: str) -> str:
+    def _add_definition(self, definition: Any, name: Symbol) -> str:
         """Record a function, class or module whose code must be hashed, and return its label."""
         label = self._labels.label_for(definition, name)
         self.definitions[label] = definition
@@ -1158,7 +1161,7 @@ class Description:
             self.has_tensors = True
 
         # The pickled copy of a class in a worker process has lost its ``__qualname__``.
-        name = f"class {module_of(kind)}.{kind.__name__}"
+        name = Symbol(SymbolKind.CLASS, f"{module_of(kind)}.{kind.__name__}")
         if is_user_code(kind):
             note_copy(kind)  # the result may contain instances of this class
             return [self._add_definition(kind, name)]
@@ -1166,7 +1169,7 @@ class Description:
             return [self._add_definition(kind, name)]
 
         self._note_module(package_of(kind))
-        return [name, kind.__qualname__]
+        return [str(name), kind.__qualname__]
 
     # --- other objects --------------------------------------------------------------------------
 
@@ -1184,7 +1187,8 @@ class Description:
 
         # joblib passes arrays to its workers as memory maps, which must hash like the arrays.
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
-            return self._describe_by_type(value.view(kind.__base__), max_depth)
+            array = value.view(type(value).__base__)
+            return self._describe_by_type(array, max_depth)
 
         # `DataFrame.itertuples` creates a new named tuple class at each call.
         if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):

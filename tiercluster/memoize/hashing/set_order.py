@@ -70,7 +70,8 @@ def _parts_of(value: Any) -> Iterable[Any]:
     if kind is dict:
         return chain.from_iterable(value.items())
     if kind in BUILT_IN_TYPES:
-        return iter(value)
+        items: Iterable[Any] = value
+        return items
     if issubclass(kind, FunctionType | type):
         return [str(module_of(value)), value.__qualname__]
 

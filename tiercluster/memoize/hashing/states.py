@@ -297,8 +297,9 @@ def _customizes_pickling(kind: type) -> bool:
 
 def _state_from_pickle_protocol(value: Any) -> State:
     """Return an object's state from ``__reduce__``, ignoring overrides in the user's subclasses."""
-    base = native_base(type(value))
-    library_class = _nearest_library_class(type(value))
+    kind: type = type(value)
+    base = native_base(kind)
+    library_class = _nearest_library_class(kind)
     if not _customizes_pickling(library_class):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")

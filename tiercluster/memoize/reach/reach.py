@@ -1004,7 +1004,7 @@ class _Walk:
         repeated = sum(map(self._values.__contains__, reading.values))
         self.budget.spend(self._package, WORK_OF_VARIABLE + repeated, len(reading.definitions))
         self._values |= reading.values
-        if (constant := reading.constant_for(value)) and not constant.variables:
+        if (constant := reading.find_constant(value)) and not constant.variables:
             self._guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
         elif reading.is_volatile:
             is_same = partial(_has_digest, partial(Rereading, *how), getter, digest)
