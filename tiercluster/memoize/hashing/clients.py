@@ -85,7 +85,7 @@ _jars_in_use: list[_JarInUse] = []  # the oldest first
 @lru_cache(MAX_CLASSES)
 def may_be_client(kind: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    library_bases: list[type] = [base for base in kind.__mro__ if not is_user_code(base)]
+    library_bases: list[Any] = [base for base in kind.__mro__ if not is_user_code(base)]
     if not any(base.__name__.endswith(_CLIENT_SUFFIXES) for base in library_bases):
         return False
 
