@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach import imports
+from tiercluster.memoize.calls import plugins
 
 from .programs import program
 
@@ -231,7 +231,7 @@ def run_script(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_fi
     if has_file:
         path.write_text(text)
         script.__file__ = str(path)
-        patch.setattr(imports, "_BEGAN_NS", path.stat().st_ctime_ns)
+        patch.setattr(plugins, "_PROCESS_START_NS", path.stat().st_ctime_ns)
     patch.setitem(sys.modules, "__main__", script)
     exec(compile(text, path, "exec"), vars(script))  # noqa: S102 - as Python runs a script
     return script
@@ -260,7 +260,7 @@ def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
     get = project.load(program(above, "return")).get
     for n, reason in ((1, "not stored"), (2, "hit")):  # the second as by ``%run``
         run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
-        monkeypatch.setattr(imports, "_BEGAN_NS", 0)
+        monkeypatch.setattr(plugins, "_PROCESS_START_NS", 0)
         assert (get(), get.explain().reason) == (n, reason)
     assert "main.py was edited after its import" in caplog.text
 

@@ -34,7 +34,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def no_hasher(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(file_hashes, "_idle", idle := [])  # type: ignore[var-annotated]
+    monkeypatch.setattr(file_hashes, "_idle_hashers", idle := [])  # type: ignore[var-annotated]
     yield
     for hasher in idle:
         hasher.close()
@@ -102,7 +102,7 @@ def test_a_file_is_read_once_on_a_machine_for_each_stamp(
     monkeypatch.setattr(file_hashes, "_table_path", file_hashes._table_path.__wrapped__)  # noqa: SLF001
     monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", -1)
 
-    monkeypatch.setattr(file_hashes, "_idle", idle := list[Any]())
+    monkeypatch.setattr(file_hashes, "_idle_hashers", idle := list[Any]())
 
     def in_new_process() -> dict[str, bytes]:
         monkeypatch.setattr(file_hashes, "_digests", Recent(1))
@@ -198,7 +198,7 @@ assert not pid or os.wait() == (pid, 0)
 from tiercluster.memoize.inputs import file_hashes
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 check()
-os.killpg(file_hashes._idle[0]._group, signal.SIGKILL)
+os.killpg(file_hashes._idle_hashers[0]._group, signal.SIGKILL)
 time.sleep(0.1)
 check()
 """,

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
 from tiercluster.memoize.inputs import files, folders, value_strings
-from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES
+from tiercluster.memoize.inputs.named_files import MAX_DIRECTORIES, MAX_LEVELS
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.reach import packages
 
@@ -354,7 +354,9 @@ def test_a_search_for_names_is_limited(monkeypatch: Patch, value: object, count:
     monkeypatch.setattr(value_strings, "MAX_FRUITLESS", 100)
     monkeypatch.setattr(value_strings, "MAX_FILES", 50)
     tried: list[str] = []
-    value_strings.Search(lambda text: tried.append(text) or {text} - {"text"}, bool).add([value])
+    value_strings.FileSearch(lambda text: tried.append(text) or {text} - {"text"}, bool).search(
+        [value]
+    )
     assert len(tried) == count
 
 
@@ -425,7 +427,7 @@ def test_a_name_that_goes_from_a_file_to_a_native_reader_is_reported(
 
 
 def test_a_name_is_sought_only_in_so_many_directories(project: Project) -> None:
-    places = [f"d{n:03}" for n in range(MAX_PLACES)]
+    places = [f"d{n:03}" for n in range(MAX_DIRECTORIES)]
     create(*(f"{place}/.w.xyz" for place in places))  # hidden, so the folder does not cover it
     app = defined(project, "return '.w.xyz'")
     app.f(places)
@@ -439,7 +441,7 @@ def test_only_so_many_entries_of_directories_are_remembered(monkeypatch: Patch) 
     monkeypatch.setattr(os, "scandir", lambda path: scanned.append(Path(path).name) or scan(path))
     monkeypatch.setattr(folders, "MAX_REMEMBERED", 1)
     monkeypatch.setattr(folders, "is_settled", bool)
-    monkeypatch.setattr(folders, "_tells_changes", bool)
+    monkeypatch.setattr(folders, "_has_reliable_timestamp", bool)
     create("a/1", "b/1")
     for name in "aaba":
         folders.Folder(name, lambda path: False)
@@ -579,7 +581,7 @@ def test_a_directory_that_is_only_made_is_no_input(project: Project) -> None:
 
 
 def test_a_name_is_sought_only_so_far_above_a_path(project: Project) -> None:
-    for levels, is_noticed in ((MAX_CLIMB, True), (MAX_CLIMB + 1, False)):
+    for levels, is_noticed in ((MAX_LEVELS, True), (MAX_LEVELS + 1, False)):
         above = f"DEEP = Path('data{'/x' * levels}')"
         app = defined(project, "polars.read_csv(DEEP.parents[-2] / 'a1.csv')", above=above)
         app.f()

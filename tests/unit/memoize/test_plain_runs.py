@@ -17,9 +17,9 @@ import pytest
 from tiercluster import Client
 from tiercluster.client.runners import MIN_FREE_FRAMES
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.inputs.watching import Reader, Watch
+from tiercluster.memoize.inputs.watching import Caller, Watch
 
-from .watches import running
+from .watches import Exclusions, running
 
 DECORATORS: dict[str, Callable[..., Any]] = {
     "plain": lambda cache, function: cache.cached(function),
@@ -94,23 +94,24 @@ def test_no_argument_outlives_a_failure_of_the_cache() -> None:
         assert reference() is None
 
 
-def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
+def test_a_variable_is_recorded_once_for_each_run_and_caller() -> None:
     library: dict[str, Any] = {"__name__": "shop", "__file__": "/site-packages/shop.py", "os": os}
     exec("def read(): os.getenv('PATH')", library)  # noqa: S102
-    asked: list[str] = []
+    exclusions = Exclusions(excludes_all=False)
+    outer = Watch(exclusions)
 
-    def leaves_out(thing: str) -> bool:
-        asked.append(thing)
-        return False
-
-    outer = Watch(leaves_out)
     with running(outer):
-        with running(Watch(lambda thing: True)):
+        # The inner run excludes the variable, so the outer run does not learn of this read.
+        with running(Watch(Exclusions(excludes_all=True))):
             os.getenv("PATH")
-        for read in [library["read"]] * 3 + [lambda: os.getenv("PATH")] * 3:
-            read()
-    assert asked == ["env:PATH"] * 2
-    assert outer.variables["PATH"].reader is Reader.USER
+        for _ in range(3):
+            library["read"]()
+        for _ in range(3):
+            os.getenv("PATH")
+
+    # Only the library's first read and the user's first read were examined.
+    assert exclusions.asked_about == ["PATH", "PATH"]
+    assert outer.variables["PATH"].caller is Caller.USER
 
 
 class Wrapper:

@@ -654,12 +654,15 @@ def test_untracked_silences_the_warning_of_a_stored_result(project: Project, cap
 ENDING = """
 import os, tiercluster
 from tiercluster.memoize.inputs import patches, watching
+class ExcludeAll:
+    def excludes_path(self, path): return True
+    def excludes_variable(self, name): return True
 class Late:
     def __del__(self, environ=os.environ, write=os.write, id=id, iter=iter):
         id(self), iter(environ), environ["HOME"]
         write(1, b"ended")
 os.late = Late()
-os.late.run = patches.running(watching.Watch(bool), None)
+os.late.run = patches.running(watching.Watch(ExcludeAll()), None)
 next(os.late.run)
 import ctypes
 ctypes.pythonapi.Py_IncRef(ctypes.py_object(os.late.run))  # it never ends, as in a daemon thread

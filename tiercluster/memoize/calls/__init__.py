@@ -3,6 +3,7 @@
 cached_calls    a call of a decorated function; start here
 batches         the same for a function of a list, with `batch_arguments` and `rows`
 runs            one run of the function, and the checks after it
+plugins         the code that a run loads by a computed name
 results, claims storing a result, unless an invalidation has come since the run began
 single_flight   computing a missing value once while other callers wait; also `get_or_set`
 variants        several results of one call, for colleagues and branches that differ

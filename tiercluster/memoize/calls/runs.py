@@ -1,54 +1,113 @@
-"""One run of a cached function, which is watched for what its key does not describe."""
+"""Runs a cached function after a miss, and records what else its result depends on.
+
+A key describes what is known before a call. The caller of `begin_run` then takes these steps:
+
+1. `Run.compute` calls the function, and watches which files and environment variables it uses.
+2. `Run.check_inputs` verifies that nothing in the key changed while the function was running.
+3. `Run.build_traces` lists the inputs that the key lacks. That list, the *trace*, is stored with
+   the result, and checked at each hit.
+"""
 
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import filterfalse
-from typing import Any
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.libraries import read_or_empty
-from tiercluster.memoize.code.origins import definitions_in, globals_in, is_user_code, script_of
+from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
-from tiercluster.memoize.inputs.named_files import CallStrings
+from tiercluster.memoize.inputs.earlier_runs import SERVICE_VARIABLES
 from tiercluster.memoize.inputs.recording import Recording
-from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
-from tiercluster.memoize.inputs.watching import IMPORTS, LOADED_BY_RUNS, Reader, Watch, loaded_by
+from tiercluster.memoize.inputs.traces import (
+    MAX_CACHED_TRACES,
+    MAX_CAVEATS,
+    Input,
+    InputChecker,
+    Kind,
+    Root,
+    Trace,
+)
+from tiercluster.memoize.inputs.watching import Caller, Watch
+from tiercluster.memoize.inputs.workers import WorkerDetector
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.memoize.reach import imports
 from tiercluster.memoize.reach.draws import may_run
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
-from tiercluster.platforms.paths import os_path, slashed
-from tiercluster.values.classes import SCRIPT
 
 from .payoff import NOTICEABLE_CHECK_S
+from .plugins import PluginInputs
 
-_DRAWS = "has code that draws from the global generator of {}: a hit repeats the first draw"
-_SEED_IT = "Pass the function a seed, and make a generator from that"
+T = TypeVar("T")
 
-_packed = lru_cache(MAX_KEPT)(Trace.pack)  # for traces without inputs, which are small and recur
+_UNSEEDED_GENERATOR = (
+    "has code that draws from the global generator of {}: a hit repeats the first draw"
+)
+_PASS_A_SEED = "Pass the function a seed, and make a generator from that"
+
+_pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
 
-def begin_run(keys: FunctionKeys, call: Call) -> Any:
-    """Begin a run. Call the function right afterwards, by the run's ``compute``."""
+class Run(Protocol):
+    """One execution of a cached function, for a single call or for a batch."""
+
+    def compute(self, step: Compute) -> Procedure[Any]:
+        """Have the user's function called, and return its result."""
+
+    def check_inputs(self) -> Procedure[Call]:
+        """Verify that the key still describes the inputs, and return the call to store it under.
+
+        The returned call has a different key if the function created files that are in the key.
+
+        Raises:
+            ImportedLate: The function imported code that its key does not cover.
+            SerializationError: An argument or another input changed during the run.
+        """
+
+    def record_imports(
+        self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
+    ) -> Procedure[None]:
+        """Store which of the user's modules the run imported, for `repeat_earlier_imports`."""
+
+    def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
+        """Recover from an `ImportedLate` error, with a key that covers the newly imported modules.
+
+        Raises:
+            ImportedLate: No key is certain to be right, so ``error`` is raised again.
+        """
+
+    def build_traces(
+        self, call: Call, result: Any, items: Sequence[Any] = ()
+    ) -> Procedure[list[bytes]]:
+        """Return the packed trace of the result, or one trace for each item of a batch.
+
+        Args:
+            call: The call that `check_inputs` returned.
+            result: What the function returned.
+            items: The items of the batch; empty for a single call.
+
+        Raises:
+            SerializationError: An input changed during the run.
+        """
+
+
+def begin_run(keys: FunctionKeys, call: Call) -> Run:
+    """Prepare to run a cached function. Call `Run.compute` right afterwards."""
     if isinstance(keys.scheme, DefaultKeys):
-        return Run(keys, keys.scheme, call)
+        return DefaultKeyRun(keys, keys.scheme, call)
     return CustomKeyRun(call)
 
 
 class CustomKeyRun:
-    """A run under a custom key, which is taken to describe all of its inputs."""
+    """A `Run` of a function with ``key=``. That key is trusted to describe all of the inputs."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -56,273 +115,312 @@ class CustomKeyRun:
     def compute(self, step: Compute) -> Procedure[Any]:
         return (yield step)
 
-    def check_inputs(self, late: object = None) -> Procedure[Call]:
-        yield from ()
-        return self._call
-
-    add_late_imports_to_key = check_inputs
-
-    def record_imports(self, *unused: object) -> Procedure[None]:
-        yield from ()
-
-    def build_traces(
-        self, after: Call, result: Any, items: Sequence[Any] = ()
-    ) -> Procedure[list[bytes]]:
-        yield from ()
-        return [b""] * max(len(items), 1)
-
-
-class Run:
-    """A run under a default key, which records what the function reads and checks its inputs."""
-
-    def __init__(self, keys: FunctionKeys, default: DefaultKeys, call: Call) -> None:
-        self._keys = keys
-        self._default = default
-        self._call = call
-        self._untracked: set[str] = set()  # the patterns that have left something out
-        self._modules = sys.modules.copy() if call.awaited_modules else {}
-        self._filled = imports.filled_memos() if call.computed_imports else set()
-        self._workers = imports.Workers()
-        self._caveats = list(default.check_memos(call, guessed={}, seen={}))
-        # A bound method here would form a reference cycle, and keep the arguments in memory.
-        leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
-        self._watch = Watch(leaves_out)
-        for name in call.paths:
-            if call.is_watched and name not in call.files:
-                self._watch.note_argument(name)
-
-    def compute(self, step: Compute) -> Procedure[Any]:
-        """Have the user's function called, and return its result."""
-        with receiving_cookies(self._default.scope.function):
-            if not self._call.is_watched:
-                return (yield step)
-            return (yield from patches.running(self._watch, step))
-
-    # --- the key --------------------------------------------------------------------------------
-
     def check_inputs(self) -> Procedure[Call]:
-        """Check the inputs after the run, and return the call with the key for its files now.
-
-        Raises:
-            SerializationError: An argument or another input has changed during the run.
-        """
-        if event := self._watch.blinded_by:
-            raise SerializationError(f"{event} while it was running, so its inputs are unknown")
-        self._watch.has_workers = self._workers.have_existed()
-        if self._call.check_s > NOTICEABLE_CHECK_S:
-            yield from yield_to_event_loop()
-        default = self._default
-        default.check_arguments(self._call)
-        after = yield from complete_key(self._keys, default.after(self._call))
-        if after is not self._call:
-            default.check_files(self._call, after, self._watch)
-        self._check_imports(after)
-        return after
-
-    def _check_imports(self, call: Call) -> None:
-        """Raise SerializationError if the function may have run a module that is not imported."""
-        for reach in call.reaches:
-            failed = reach.unimported & self._watch.imports
-            unseen = failed or (reach.delegated if self._watch.has_workers else ())
-            if names := sorted(name for name in unseen if name not in sys.modules):
-                what = "it has failed to import" if failed else "a worker may have imported"
-                raise SerializationError(
-                    f"{what} {listed(names)}, so that code is not in its key; move the import to "
-                    "the top of the module"
-                )
+        return _finished(self._call)
 
     def record_imports(
         self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
     ) -> Procedure[None]:
-        """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
-        now = sys.modules.copy() if self._modules else {}
-        new = (name for name in now if name not in self._modules)
-        if modules := [name for name in new if globals_in(now[name]) and is_user_code(now[name])]:
-            yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
+        return _finished(None)
 
-    def add_late_imports_to_key(self, late: ImportedLate) -> Procedure[Call]:
-        """Return the call with a key that covers the modules that the run has imported.
-
-        Raises:
-            ImportedLate: No key is certain to be right. This is ``late``, which `after` has raised.
-        """
-        default = self._default
-        if not self._modules:
-            raise late
-        call = self._call
-        fuller = yield from complete_key(
-            self._keys, default.after_imports(call, late, self._modules)
-        )
-        # Last, so that this also finds what has changed before the line above.
-        after = yield from complete_key(self._keys, default.probed_again(call))
-        default.check_files(call, after, self._watch)
-        self._check_imports(fuller)
-        return fuller
-
-    # --- the trace ------------------------------------------------------------------------------
+    def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
+        return _finished(self._call)
 
     def build_traces(
-        self, after: Call, result: Any, items: Sequence[Any] = ()
+        self, call: Call, result: Any, items: Sequence[Any] = ()
     ) -> Procedure[list[bytes]]:
-        """Return the packed trace of the result, or one trace for each item of a batch.
+        return _finished([b""] * _count_results(items))
 
-        Args:
-            after: The call that `after` has returned.
-            result: What the function has returned.
-            items: The items of the batch; empty for a single call.
 
-        Raises:
-            SerializationError: An input has changed during the run.
+class _RunInputs(NamedTuple):
+    """What a run depends on besides its key.
+
+    Attributes:
+        per_result: The inputs of each item of a batch, or of the only result of a single call.
+        secrets: The secret environment variables that the run read, by name.
+    """
+
+    per_result: list[tuple[Input, ...]]
+    secrets: Mapping[str, str]
+
+
+class DefaultKeyRun:
+    """A `Run` of a function whose key is derived from its arguments, code and variables."""
+
+    def __init__(self, keys: FunctionKeys, scheme: DefaultKeys, call: Call) -> None:
+        """Record the state of the process before the run, for comparison afterwards."""
+        self._keys = keys
+        self._scheme = scheme
+        self._call = call
+        self._workers = WorkerDetector()
+        self._caveats = list(scheme.check_memos(call, guessed={}, seen={}))
+
+        # Copying `sys.modules` is slow, and needed only if the function may import more modules.
+        self._modules_before = sys.modules.copy() if call.awaited_modules else None
+
+        self._exclusions = _Exclusions(scheme.input_checker, scheme.paths_left_out(call))
+        self._watch = Watch(self._exclusions)
+        self._plugins = PluginInputs(scheme, call, self._watch)
+        for path in call.paths:
+            if call.is_watched and path not in call.files:
+                self._watch.record_path_argument(path)
+
+    def compute(self, step: Compute) -> Procedure[Any]:
+        """Have the user's function called, and record its inputs unless it has ``watch=False``."""
+        with receiving_cookies(self._scheme.scope.function):
+            if not self._call.is_watched:
+                return (yield step)
+            return (yield from patches.running(self._watch, step))
+
+    # --- checking the key -----------------------------------------------------------------------
+
+    def check_inputs(self) -> Procedure[Call]:
+        """Verify that the arguments, code, variables and files in the key have not changed."""
+        if self._watch.interruption is not None:
+            raise SerializationError(
+                f"{self._watch.interruption} while it was running, so its inputs are unknown"
+            )
+        self._watch.has_workers = self._workers.have_workers_existed()
+
+        # Checking the inputs again takes about as long as deriving the key did.
+        if self._call.check_s > NOTICEABLE_CHECK_S:
+            yield from yield_to_event_loop()
+
+        self._scheme.check_arguments(self._call)
+        call_after = yield from complete_key(self._keys, self._scheme.after(self._call))
+        if call_after is not self._call:  # Its files were read again.
+            self._scheme.check_files(self._call, call_after, self._watch)
+
+        self._check_no_hidden_imports(call_after)
+        return call_after
+
+    def _check_no_hidden_imports(self, call: Call) -> None:
+        """Raise SerializationError if the run may have executed a module that is not loaded here.
+
+        The key covers only loaded modules. A module also runs if its import fails halfway, or if a
+        worker process imports it.
         """
-        default = self._default
-        self._caveats += self._findings(default, after)
-        input_checker = default.input_checker_for(after)
-        inputs: list[tuple[Input, ...]] = [()] * max(len(items), 1)
-        secrets: dict[str, str] = {}
-        if self._call.is_watched:
-            whole = self._with_loaded(after, items)
-            names = default.names_of(whole, (*items, *self._settings()))
-            recording = Recording(self._watch, names, input_checker, after.files)
-            inputs = yield FileWork(partial(recording.inputs, result, items))
-            secrets = recording.secrets()
-            self._caveats += default.check_memos(whole, recording.guessed(), recording.seen())
-            self._caveats += recording.caveats
-        else:
-            self._caveats += default.check_memos(after, guessed={}, seen={})
-        self._keys.caveats.add(*self._caveats)
-        caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
-        options = [
-            input_checker.with_current_state(Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern)))
-            for pattern in sorted(self._untracked)
-        ]
-        place = default.input_checker.location_hash() if any(inputs) else b""
-        inherited = list(self._watch.advisories)
-        if advisories := self._keys.advisories.of_run(after, secrets, inherited):
-            self._keys.advisories.pass_on(advisories)
-        packed = {}
-        for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
-            default.input_checker.report_to_callers(distinct)
-            trace = Trace((*distinct, *options), caveats, place if distinct else b"", advisories)
-            packed[distinct] = _packed(trace) if advisories and not distinct else trace.pack()
-        return [packed[of_item] for of_item in inputs]
-
-    def _with_loaded(self, call: Call, items: Sequence[Any]) -> Call:
-        """Record the plugins and the settings of API clients that this run may have reused.
-
-        Returns:
-            The call, `_with_plugins` if it may have any.
-        """
-        earlier = set[str]()
         for reach in call.reaches:
-            earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
-        plugins = self._watch.plugins.union(filterfalse(str.isidentifier, earlier))
-        self._note_inputs(earlier - plugins, Reader.LIBRARY)
-        if plugins or call.computed_imports:
-            return self._with_plugins(call, plugins, self._default.names_of(call, items))
-        return call
+            attempted = reach.unimported & self._watch.imports
+            if attempted:
+                _check_all_loaded(attempted, problem="it has failed to import")
+            elif self._watch.has_workers:
+                _check_all_loaded(reach.delegated, problem="a worker may have imported")
 
-    def _with_plugins(self, call: Call, plugins: set[str], names: CallStrings) -> Call:
-        """Record the files and variables of plugins, and return the call with their code in reach.
+    def record_imports(
+        self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
+    ) -> Procedure[None]:
+        """Store which of the user's modules the run imported, for `repeat_earlier_imports`."""
+        if self._modules_before is None:
+            return
 
-        A plugin may lead to any loaded module, so all of them count. Only its own file counts if
-        the key uses its code or its folder already, and nothing in it was asked for by name. That
-        is how `torch.compile` and `importlib.resources` ask.
+        new_modules = []
+        for name, module in sys.modules.copy().items():
+            # `sys.modules` may also hold objects that are not modules, and have no globals.
+            if name not in self._modules_before and globals_in(module) and is_user_code(module):
+                new_modules.append(name)
 
-        A loader may have kept a plugin, so one also counts if an argument or dotted text names it.
+        if new_modules:
+            yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
+
+    def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
+        """Derive the key again, so that it covers the modules that the function has imported."""
+        if self._modules_before is None:
+            raise error
+
+        extended_call = self._scheme.after_imports(self._call, error, self._modules_before)
+        extended_call = yield from complete_key(self._keys, extended_call)
+
+        # The files are checked last, so that a change while the new key was derived is also found.
+        call_after = yield from complete_key(self._keys, self._scheme.probed_again(self._call))
+        self._scheme.check_files(self._call, call_after, self._watch)
+
+        self._check_no_hidden_imports(extended_call)
+        return extended_call
+
+    # --- building the trace ---------------------------------------------------------------------
+
+    def build_traces(
+        self, call: Call, result: Any, items: Sequence[Any] = ()
+    ) -> Procedure[list[bytes]]:
+        """Collect the inputs and warnings of the run, and serialize them for each result."""
+        self._caveats += self._find_caveats(call)
+        checker = self._scheme.input_checker_for(call)
+
+        if self._call.is_watched:
+            inputs = yield from self._collect_inputs(call, checker, result, items)
+        else:
+            inputs = _RunInputs(per_result=[()] * _count_results(items), secrets={})
+            self._caveats += self._scheme.check_memos(call, guessed={}, seen={})
+        self._keys.caveats.add(*self._caveats)
+
+        # Library versions and secrets are stored, too. A change of those causes only a warning.
+        inherited = list(self._watch.advisories)
+        advisories = self._keys.advisories.of_run(call, inputs.secrets, inherited)
+        if advisories:
+            self._keys.advisories.pass_on(advisories)
+
+        # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
+        traces = {}
+        for result_inputs in dict.fromkeys(inputs.per_result):
+            self._scheme.input_checker.report_to_callers(result_inputs)
+            traces[result_inputs] = self._pack_trace(result_inputs, advisories)
+        return [traces[result_inputs] for result_inputs in inputs.per_result]
+
+    def _collect_inputs(
+        self, call: Call, checker: InputChecker, result: Any, items: Sequence[Any]
+    ) -> Procedure[_RunInputs]:
+        """Find the files and variables that the result depends on, and read their states."""
+        self._record_settings_of_reused_clients(call)
+        call_with_plugins = self._plugins.record(call, items)
+        self._caveats += self._plugins.caveats
+
+        # Native code opens files unseen, so any string that the function had may name an input.
+        extra_values = (*items, *self._environment_values())
+        strings = self._scheme.names_of(call_with_plugins, extra_values)
+
+        recording = Recording(self._watch, strings, checker, files_in_key=call.files)
+        per_result = yield FileWork(partial(recording.collect_inputs, result, items))
+
+        states = recording.states()
+        self._caveats += self._scheme.check_memos(
+            call_with_plugins, guessed=states.guessed, seen=states.seen
+        )
+        self._caveats += recording.caveats
+        return _RunInputs(per_result, recording.secrets())
+
+    def _record_settings_of_reused_clients(self, call: Call) -> None:
+        """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.
+
+        An API client reads them only once, when it is created, but affects every later result.
         """
-        dotted = {text for text in names.texts if "." in text or ":" in text}
-        named = imports.files_behind(dotted)
-        keyed = {slashed(code.co_filename) for code in names.codes}
-        keyed.update(f"{slashed(folder)}/__init__.py" for folder in names.packages)
-        new = (plugins - (keyed - named)).union(filter(LOADED_BY_RUNS.get, plugins))
-        script = imports.files_behind([SCRIPT])
-        if not (new or call.computed_imports):
-            self._note_inputs(imports.unedited(plugins - script), Reader.USER)
-            return call
-        if any(SCRIPT in text for text in names.texts | self._watch.imports):
-            plugins = plugins | script | definitions_in(SCRIPT, dotted | names.given)
-        modules = imports.loaded_modules(plugins, call.has_source_of)
-        paths = imports.unedited({*filter(os_path.isabs, modules), *(plugins & script)})
-        self._note_inputs(paths | loaded_by((), [IMPORTS]), Reader.USER)
-        if not script:  # a notebook has no file to stand for its code
-            in_cells = (tuple(name.split(":")) for name in plugins if f"{SCRIPT}:" in name)
-            self._caveats += self._default.unreached(call, in_cells)
-        for path in imports.sought_in_vain(self._watch.imports):
-            self._watch.note_absent(path, Reader.USER)
-        asked = named | imports.files_behind(names.given) | self._watch.plugins
-        return self._with_reach(call, modules, asked & modules.keys(), names)
+        if SERVICE_VARIABLES.is_empty:
+            return
 
-    def _with_reach(
-        self, call: Call, known: dict[str, Any], asked: set[str], names: CallStrings
-    ) -> Call:
-        """Record the variables that plugins read, and return the call with their code in reach.
+        for reach in call.reaches:
+            for name in SERVICE_VARIABLES.recall(reach.functions, reach.words | reach.spoken):
+                self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
-        Variables count wherever a plugin reads them. Files count only in the definitions that the
-        call names, since another function of the plugin may write one after each call.
+    def _environment_values(self) -> Iterator[str]:
+        """Yield the values of the variables that the user's code read, since they may be paths."""
+        for name, read in list(self._watch.variables.items()):
+            if not read.value or read.caller is not Caller.USER:
+                continue
+            if environment.may_be_setting(name) and not is_secret(name, read.value):
+                yield read.value
 
-        Args:
-            call: The call.
-            known: The globals of the plugins and of the user's other modules; see `loaded_modules`.
-            asked: The plugins that this run has got or names. The modules that runs have loaded
-                count, too, and all callables that were asked for by name.
-            names: The call's strings.
-        """
-        default = self._default
-        words = {*names.words, *re.split(r"\W", " ".join(names.texts))}
-        paths = asked.union(filter(LOADED_BY_RUNS.get, known), filterfalse(os_path.isabs, known))
-        uses = {path: imports.source_naming(path, known[path], words) for path in paths}
-        sources = {path: read_or_empty(path) + uses[path] for path in paths}
-        in_full = default.with_plugins(call, sources, known)
-        if any(map(script_of, in_full.reaches[-1].functions)):  # such as a callback
-            self._note_inputs(imports.unedited(imports.files_behind([SCRIPT])), Reader.USER)
-        self._caveats += default.unanswered(default.note_globals(in_full, self._watch))
-        call = default.with_plugins(call, {path: uses[path] for path in asked or paths}, known)
-        default.note_empty(call.reaches[-1].memo_options.keys() - self._filled)
-        return call
-
-    def _note_inputs(self, names: set[str], reader: Reader) -> None:
-        """Record files, given by their absolute paths, and environment variables."""
-        for name in names:
-            if os_path.isabs(name):
-                self._watch.note_read(name, reader)
-            else:
-                self._watch.note_variable(name, os.environ.get(name), reader)
-
-    def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
+    def _find_caveats(self, call: Call) -> Iterator[Caveat]:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
-        for reach in after.reaches_after or after.own_reaches:
-            yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
+        # The function changed a global that it also reads.
+        for reach in call.reaches_after or call.own_reaches:
+            for caveat in reach.warnings:
+                if caveat.what == OWN_CHANGE:
+                    yield caveat
+
+        # It imports modules by computed names, and we could not see which ones.
         if self._watch.has_workers or not self._call.is_watched:
-            yield from default.unanswered(after.computed_imports)
-        yield from default.unreached(after, self._watch.unpickled)
-        for name in _unseeded_generators(after):
-            if (option := f"seed:{name}") not in default.input_checker.untracked:
-                yield Caveat(_DRAWS, name, _SEED_IT, option)
+            yield from self._scheme.unanswered(call.computed_imports)
 
-    def _settings(self) -> Iterator[str]:
-        """Yield the environment values that the user's code has read, since they may name files."""
-        for name, (value, reader) in list(self._watch.variables.items()):
-            is_setting = environment.may_be_setting(name) and not is_secret(name, value)
-            if value and is_setting and reader is Reader.USER:
-                yield value
+        # It unpickled objects of classes whose code is not in the key.
+        yield from self._scheme.unreached(call, self._watch.unpickled)
+
+        # It draws random numbers without a seed.
+        for generator in _find_unseeded_generators(call):
+            option = f"seed:{generator}"
+            if option not in self._scheme.input_checker.untracked:
+                yield Caveat(_UNSEEDED_GENERATOR, generator, _PASS_A_SEED, option)
+
+    def _pack_trace(self, inputs: tuple[Input, ...], advisories: tuple[Input, ...]) -> bytes:
+        """Serialize the inputs of one result, along with the warnings of the run."""
+        distinct_caveats = tuple(dict.fromkeys(self._caveats))
+        trace = Trace(
+            inputs=(*inputs, *self._exclusions.used_patterns_as_inputs()),
+            caveats=distinct_caveats[:MAX_CAVEATS],
+            place=self._scheme.input_checker.location_hash() if inputs else b"",
+            advisories=advisories,
+        )
+
+        # A trace that lists only library versions is the same for most calls.
+        if advisories and not inputs:
+            return _pack_with_cache(trace)
+        return trace.pack()
 
 
-def _unseeded_generators(call: Call) -> list[str]:
+class _Exclusions:
+    """Decides which files and variables the options of a function exclude from one run's inputs.
+
+    Args:
+        checker: Knows the patterns in the ``untracked`` option.
+        ignored_paths: The path arguments that ``ignore`` or ``hash_by`` covers, with final slashes.
+    """
+
+    def __init__(self, checker: InputChecker, ignored_paths: tuple[str, ...]) -> None:
+        self._checker = checker
+        self._ignored_paths = ignored_paths
+        self._used_patterns: set[str] = set()
+
+    def excludes_path(self, path: str) -> bool:
+        pattern = self._checker.pattern_for_path(path)
+        if pattern:
+            self._used_patterns.add(pattern)
+            return True
+        return f"{path}/".startswith(self._ignored_paths)
+
+    def excludes_variable(self, name: str) -> bool:
+        pattern = self._checker.pattern_for_variable(name)
+        if pattern:
+            self._used_patterns.add(pattern)
+            return True
+        return False
+
+    def used_patterns_as_inputs(self) -> Iterator[Input]:
+        """Yield an input for each pattern in ``untracked`` that has excluded something.
+
+        If the user removes such a pattern, the result's trace is incomplete, and must be a miss.
+        """
+        for pattern in sorted(self._used_patterns):
+            option = Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern))
+            yield self._checker.with_current_state(option)
+
+
+def _check_all_loaded(modules: set[str], problem: str) -> None:
+    """Raise SerializationError, with ``problem`` as its reason, unless the modules are loaded."""
+    missing = sorted(name for name in modules if name not in sys.modules)
+    if missing:
+        raise SerializationError(
+            f"{problem} {listed(missing)}, so that code is not in its key; move the import to "
+            "the top of the module"
+        )
+
+
+def _find_unseeded_generators(call: Call) -> list[str]:
     """Return the global random generators that a call's code draws from, and does not seed."""
     draws = [draw for reach in call.reaches for draw in reach.draws.drawn]
     if not draws:
         return []
-    words = {word for reach in call.reaches for word in reach.mentioned}
-    words.add(getattr(call.reaches[0].origin.root, "__name__", ""))
-    drawn = {generator for generator, code in draws if may_run(code, words)}
-    return sorted(drawn.difference(*(reach.draws.seeded for reach in call.reaches)))
+
+    # The key covers all methods of a class, but those that are never mentioned are not called.
+    mentioned_names = {name for reach in call.reaches for name in reach.mentioned}
+    cached_function = call.reaches[0].origin.root
+    mentioned_names.add(getattr(cached_function, "__name__", ""))
+
+    used = {generator for generator, code in draws if may_run(code, mentioned_names)}
+    seeded = {generator for reach in call.reaches for generator in reach.draws.seeded}
+    return sorted(used - seeded)
 
 
-def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], thing: str) -> bool:
-    """Return whether a file or variable is no input. Add the pattern that says so to ``used``."""
-    if pattern := default.input_checker.untracked_by(thing):
-        used.add(pattern)
-    return bool(pattern) or f"{thing}/".startswith(ignored)
+def _count_results(items: Sequence[Any]) -> int:
+    """Return the number of results of a run: one for each item of a batch, and otherwise one."""
+    return len(items) or 1
+
+
+def _finished(result: T) -> Procedure[T]:
+    """Return a procedure that takes no steps, and has this result."""
+    yield from ()  # This makes the function a generator.
+    return result
+
+
+# --- steps that callers take around a run ---------------------------------------------------------
 
 
 def yield_to_event_loop() -> Procedure[None]:
@@ -343,8 +441,13 @@ def complete_key(keys: FunctionKeys, call: Call) -> Procedure[Call]:
 
 
 def repeat_earlier_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
-    """Import the modules that an earlier run of this call imported, and return the new call."""
+    """Import the modules that an earlier run of this call imported, and derive its key again.
+
+    That run stored its result under a key that covers those modules.
+    """
     if not (call.awaited_modules and isinstance(keys.scheme, DefaultKeys)):
         return call
-    noted = yield from catalog.read_imports(keys.scheme.imports_id([call]))
-    return (yield from complete_key(keys, keys.scheme.with_imports(call, noted)))
+
+    modules = yield from catalog.read_imports(keys.scheme.imports_id([call]))
+    extended_call = keys.scheme.with_imports(call, modules)
+    return (yield from complete_key(keys, extended_call))

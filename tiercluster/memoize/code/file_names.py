@@ -20,11 +20,16 @@ def may_name_file(text: str) -> bool:
     It must have a suffix or a directory, as ``sales.csv``, ``.env`` and ``my data/2026`` do. A
     ``file://`` URL is accepted, and other URLs are not. The disk is not looked at.
     """
-    if ("." not in text and "/" not in slashed(text)) or len(text) > MAX_NAME_CHARS:
+    has_dot_or_slash = "." in text or "/" in slashed(text)
+    if not has_dot_or_slash or len(text) > MAX_NAME_CHARS:
         return False
+
     path = slashed(text.removeprefix("file://"))
-    if "\n" in path or "\0" in path or "://" in path or not path.strip("./"):
+    is_url = "://" in path
+    has_only_dots_and_slashes = not path.strip("./")
+    if is_url or has_only_dots_and_slashes or "\n" in path or "\0" in path:
         return False
+
     return bool(_SUFFIX().search(path) or _SEPARATOR().search(path))
 
 

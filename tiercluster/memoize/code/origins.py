@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib.util import find_spec
@@ -64,13 +64,6 @@ def module_name(namespace: Mapping[str, Any]) -> str:
 
 def _package_of(namespace: Mapping[str, Any]) -> str:
     return str(namespace.get("__name__")).partition(".")[0]
-
-
-def definitions_in(module: str, texts: Iterable[str]) -> set[str]:
-    """Return the callables of a loaded module that these strings name, as in ``envs.grid:Grid``."""
-    namespace = globals_in(sys.modules.get(module))
-    words = {word for text in texts if text != module for word in re.split("[.:]", text)}
-    return {f"{module}:{word}" for word in words if callable(namespace.get(word))}
 
 
 def directories_of(package: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Finds the strings and variables that code never uses as a path of their own.
+"""Reads bytecode to find the strings and variables that are never used as a complete path.
 
 ``load(DATA)`` may read all of a folder. ``load(DATA / "a.csv")`` names only one file, like
 ``load("data/a.csv")``, and ``reply["data"]`` names nothing. Any use that is not recognized here may
@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
+from typing import Any, NamedTuple
 
 from .bytecode import (
     ITEM,
@@ -21,161 +22,253 @@ from .bytecode import (
     unassigned_parameters,
 )
 
-_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
+_NAME_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
 _CALLS = ("PRECALL", "CALL")
-_TAKE_KEYS = ("STORE_SUBSCR", "COMPARE_OP", "BUILD_CONST_KEY_MAP", "CALL_KW")
+# These use the preceding value as a key, as a keyword's name or for a comparison.
+_KEY_CONSUMERS = ("STORE_SUBSCR", "COMPARE_OP", "BUILD_CONST_KEY_MAP", "CALL_KW")
+# These methods of `Path` do not read the files in a directory.
+_DIRECTORY_METHODS = ("glob", "rglob", "mkdir")
+_DIVIDE = ("BINARY_OP", "/")
 _FILE_NAME = re.compile(r"/?[A-Za-z][\w/-]*\.\w+")
 
 
-def never_whole(codes: Iterable[CodeType], own: CodeType | None, known: frozenset[str]) -> set[str]:
-    """Return the variables, attributes and literal strings (as their `repr`) with no whole use.
+class StringLiteral(NamedTuple):
+    """A string constant in code, as opposed to the name of a variable or attribute."""
+
+    text: str
+
+
+Source = StringLiteral | str  # what an instruction loads: a literal, or a variable or attribute
+
+
+class _Use(NamedTuple):
+    """One use of a literal, variable or attribute, and whether it may be a complete path."""
+
+    source: Source
+    is_whole_path: bool
+
+
+def find_never_used_as_whole_path(
+    codes: Iterable[CodeType], function_code: CodeType | None, name_parameters: frozenset[str]
+) -> set[Source]:
+    """Return the literals, variables and attributes that are used, but never as a complete path.
 
     Args:
         codes: The code that a call may run.
-        own: The code of the cached function.
-        known: Its parameters that hold the name of a file or folder, as a literal would.
+        function_code: The code of the cached function.
+        name_parameters: Its parameters that hold the name of a file or folder, as a literal would.
     """
-    uses = {use for code in codes for use in _uses_in(code, known if code is own else frozenset())}
-    return {symbol for symbol, _ in uses} - {symbol for symbol, is_whole in uses if is_whole}
+    uses = set[_Use]()
+    for code in codes:
+        uses |= _uses_in(code, name_parameters if code is function_code else frozenset())
+
+    used = {use.source for use in uses}
+    used_as_whole_path = {use.source for use in uses if use.is_whole_path}
+    return used - used_as_whole_path
 
 
 @lru_cache(MAX_CODES)
 def replacements_in(code: CodeType) -> tuple[tuple[str, str], ...]:
     """Return the literal arguments of each call such as ``path.replace("images", "masks")``."""
-    found = [pair for inner in _nested(code) for pair in replacements_in(inner)]
-    steps = [step[:2] for step in instructions_of(code)] if "replace" in code.co_names else []
-    for at in range(len(steps)):
-        match steps[at : at + 3]:
+    replacements: list[tuple[str, str]] = []
+    for nested in _nested_codes(code):
+        replacements += replacements_in(nested)
+    if "replace" not in code.co_names:
+        return tuple(replacements)
+
+    operations = [_operation_of(instruction) for instruction in instructions_of(code)]
+    for index in range(len(operations)):
+        match operations[index : index + 3]:
             case [("LOAD_ATTR", "replace"), ("LOAD_CONST", str(old)), ("LOAD_CONST", str(new))]:
-                found.append((old, new))
-    return tuple(found)
+                replacements.append((old, new))
+    return tuple(replacements)
 
 
-def _nested(code: CodeType) -> list[CodeType]:
-    return [inner for inner in code.co_consts if type(inner) is CodeType]
+def _nested_codes(code: CodeType) -> list[CodeType]:
+    return [constant for constant in code.co_consts if type(constant) is CodeType]
+
+
+def _operation_of(instruction: Instruction) -> tuple[str, Any]:
+    return instruction.name, instruction.argument
 
 
 @lru_cache(MAX_CODES)
-def _uses_in(code: CodeType, known: frozenset[str]) -> frozenset[tuple[str, bool]]:
-    steps = list(instructions_of(code))
-    uses = _Function(steps, known & unassigned_parameters(code, steps)).uses()
-    return frozenset(uses).union(*(_uses_in(inner, frozenset()) for inner in _nested(code)))
+def _uses_in(code: CodeType, name_parameters: frozenset[str]) -> frozenset[_Use]:
+    """Classify each use of a string or variable in a function, and in the functions inside it."""
+    instructions = list(instructions_of(code))
+    unchanged_parameters = name_parameters & unassigned_parameters(code, instructions)
+
+    uses = set(_UseClassifier(instructions, unchanged_parameters).classify())
+    for nested in _nested_codes(code):
+        uses |= _uses_in(nested, frozenset())
+    return frozenset(uses)
 
 
-class _Function:
-    """The instructions of one function."""
+class _UseClassifier:
+    """Decides for each value that one function loads whether it may be used as a complete path.
 
-    def __init__(self, steps: Sequence[Instruction], known: Collection[str]) -> None:
-        self._known = [(load, name) for load in ("LOAD_FAST", "LOAD_DEREF") for name in known]
-        self._keys = set(_literal_keys(steps))
-        self._steps = steps
-        self._names = dict(_names_in(steps))
-        self._in_joins = set(_arguments_of_joins(steps))
+    The methods take the index of the instruction that leaves the value on the stack.
+    """
 
-    def uses(self) -> Iterator[tuple[str, bool]]:
-        """Yield each symbol that is loaded, with whether it may then be used as a whole path."""
-        ends = [
-            (symbol, self._end_of_path(at))
-            for at, step in enumerate(self._steps)
-            for symbol in _symbols_of(step)
+    def __init__(
+        self, instructions: Sequence[Instruction], name_parameters: Collection[str]
+    ) -> None:
+        self._instructions = instructions
+        self._name_parameter_loads = [
+            (load, name) for load in ("LOAD_FAST", "LOAD_DEREF") for name in name_parameters
         ]
-        whole = {symbol for symbol, end in ends if self._is_whole(end)}
-        for symbol, end in ends:
-            after = self._steps[end + 1]
-            is_stored = after.name == "STORE_FAST"  # then the uses of that variable decide
-            if after.name == "BUILD_CONST_KEY_MAP" and "/" in symbol:
-                yield symbol, True  # as in ``{"models/a": 0.7, "models/b": 0.3}``
-            else:
-                yield symbol, after.argument in whole if is_stored else self._is_whole(end)
+        self._key_indexes = set(_indexes_of_literal_keys(instructions))
+        self._name_ends = dict(_spans_of_literal_names(instructions))  # by their first index
+        self._join_argument_indexes = set(_indexes_of_join_arguments(instructions))
 
-    def _end_of_path(self, at: int) -> int:
+    def classify(self) -> Iterator[_Use]:
+        """Yield each literal, variable and attribute that is loaded, and how it is then used."""
+        loads = [
+            (source, self._end_of_path(index))
+            for index, instruction in enumerate(self._instructions)
+            for source in _sources_loaded_by(instruction)
+        ]
+        used_whole_directly = {source for source, end in loads if self._may_be_whole_path(end)}
+
+        for source, end in loads:
+            following = self._instructions[end + 1]
+            has_slash = isinstance(source, StringLiteral) and "/" in source.text
+            if following.name == "BUILD_CONST_KEY_MAP" and has_slash:
+                is_whole_path = True  # as in ``{"models/a": 0.7, "models/b": 0.3}``
+            elif following.name == "STORE_FAST":
+                # It is assigned to a local variable, so the uses of that variable decide.
+                is_whole_path = following.argument in used_whole_directly
+            else:
+                is_whole_path = self._may_be_whole_path(end)
+            yield _Use(source, is_whole_path)
+
+    def _end_of_path(self, index: int) -> int:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
         while True:
-            after = self._steps[at + 1]
-            is_in_join = after.name in _CALLS and at in self._in_joins
-            if after[:2] != ("BINARY_OP", "/") and not is_in_join:
-                return at
-            at += 1
+            following = self._instructions[index + 1]
+            completes_join = following.name in _CALLS and index in self._join_argument_indexes
+            if _operation_of(following) != _DIVIDE and not completes_join:
+                return index
+            index += 1
 
-    def _is_whole(self, at: int) -> bool:
-        before = self._steps[at - 1]
-        after = self._steps[at + 1]
-        if after.name == "LOAD_ATTR":
-            return after.argument not in ("glob", "rglob", "mkdir")
-        if after.name in _TAKE_KEYS or after[:2] == ("BINARY_OP", ITEM) or at in self._keys:
-            return False
-        if before[:2] == ("LOAD_ATTR", "makedirs"):
-            return False
-        if before[:2] == ("LOAD_ATTR", "get") and self._steps[at].name == "LOAD_CONST":
-            return False
-        return not (self._is_continued(at) or self._is_joined_to_known(at))
+    def _may_be_whole_path(self, index: int) -> bool:
+        """Return False if a value is only used as a key, or as the start of a longer path."""
+        previous = _operation_of(self._instructions[index - 1])
+        following = self._instructions[index + 1]
 
-    def _is_joined_to_known(self, at: int) -> bool:
-        """Return whether a known parameter follows as it is, as in ``x / name``."""
-        match [step[:2] for step in self._steps[at + 1 : at + 6]]:
-            case [load, ("BINARY_OP", "/"), *_]:
-                return load in self._known
-            case [_, ("LOAD_CONST", "/"), load, _, ("BUILD_STRING", _)]:
-                return load in self._known
-            case [load, *rest] if load in self._known and at in self._in_joins:
-                names = (name for name, _ in rest if name not in ("LOAD_FAST", "LOAD_CONST"))
-                return next(names, "") in _CALLS
+        if following.name == "LOAD_ATTR":
+            return following.argument not in _DIRECTORY_METHODS
+        if previous == ("LOAD_ATTR", "makedirs"):
+            return False
+        if self._is_key(index):
+            return False
+        return not (self._is_followed_by_name(index) or self._is_followed_by_parameter(index))
+
+    def _is_key(self, index: int) -> bool:
+        """Return whether a value is used like the string in ``x["data"]`` or ``x.get("data")``."""
+        previous, current, following = (self._instructions[index + step] for step in (-1, 0, 1))
+        if following.name in _KEY_CONSUMERS or index in self._key_indexes:
+            return True
+        if _operation_of(following) == ("BINARY_OP", ITEM):
+            return True
+        return _operation_of(previous) == ("LOAD_ATTR", "get") and current.name == "LOAD_CONST"
+
+    def _is_followed_by_parameter(self, index: int) -> bool:
+        """Return whether a parameter that holds a file's name is appended to a value as it is."""
+        following = self._instructions[index + 1 : index + 6]
+        match [_operation_of(instruction) for instruction in following]:
+            case [load, ("BINARY_OP", "/"), *_]:  # ``x / name``
+                return load in self._name_parameter_loads
+
+            case [_, ("LOAD_CONST", "/"), load, _, ("BUILD_STRING", _)]:  # ``f"{x}/{name}"``
+                return load in self._name_parameter_loads
+
+            case [load, *rest] if index in self._join_argument_indexes:  # ``join(x, name, ...)``
+                # Only plain arguments may come before the call, unlike in ``name.lower()``.
+                others = [name for name, _ in rest if name not in ("LOAD_FAST", "LOAD_CONST")]
+                is_call_next = bool(others) and others[0] in _CALLS
+                return load in self._name_parameter_loads and is_call_next
         return False
 
-    def _is_continued(self, at: int) -> bool:
-        """Return whether a name follows, as in ``x / "a"``, ``join(x, "a")`` or ``f"{x}/a"``."""
-        if self._steps[at + 1].name.startswith("FORMAT"):
-            return at in self._names and str(self._steps[at + 2].argument).startswith("/")
-        if (end := self._names.get(at + 1)) is None:
+    def _is_followed_by_name(self, index: int) -> bool:
+        """Return whether a literal file or folder name is appended to a value."""
+        if self._instructions[index + 1].name.startswith("FORMAT"):  # ``f"{x}/a.csv"``
+            begins_name = index in self._name_ends
+            return begins_name and str(self._instructions[index + 2].argument).startswith("/")
+
+        name_end = self._name_ends.get(index + 1)
+        if name_end is None:
             return False
-        after = self._steps[end + 1]
-        if after[:2] == ("BINARY_OP", "+"):
-            return bool(_FILE_NAME.fullmatch(str(self._steps[end].argument)))
-        return after.argument == "/" if after.name == "BINARY_OP" else at in self._in_joins
+
+        operator = self._instructions[name_end + 1]
+        if _operation_of(operator) == ("BINARY_OP", "+"):  # ``x + "/a.csv"``
+            return bool(_FILE_NAME.fullmatch(str(self._instructions[name_end].argument)))
+        if operator.name == "BINARY_OP":  # ``x / "a"``
+            return _operation_of(operator) == _DIVIDE
+        return index in self._join_argument_indexes  # ``join(x, "a")``
 
 
-def _symbols_of(step: Instruction) -> list[str]:
-    if step.name != "LOAD_CONST":
-        return [step.argument] if step.name in _LOADS else []
-    values = step.argument if type(step.argument) in (tuple, frozenset) else (step.argument,)
-    return [repr(value) for value in values if type(value) is str]
+def _sources_loaded_by(instruction: Instruction) -> list[Source]:
+    """Return the variable, the attribute or the string literals that an instruction loads."""
+    if instruction.name in _NAME_LOADS:
+        return [instruction.argument]
+    if instruction.name != "LOAD_CONST":
+        return []
+
+    constant = instruction.argument
+    values = constant if type(constant) in (tuple, frozenset) else [constant]
+    return [StringLiteral(value) for value in values if type(value) is str]
 
 
-def _names_in(steps: Sequence[Instruction]) -> Iterator[tuple[int, int]]:
-    """Yield the first and last instruction of each literal name, or f-string with a suffix."""
-    for at, step in enumerate(steps):
-        if _is_word(step):
-            yield at, at
-        elif (
-            step.name == "BUILD_STRING"
-            and _is_word(steps[at - 1])
-            and "." in steps[at - 1].argument
-        ):
-            yield min(start for start, _ in operand_spans(steps, at, step.argument)), at
+def _spans_of_literal_names(instructions: Sequence[Instruction]) -> Iterator[tuple[int, int]]:
+    """Yield the first and last index of each literal name, and of each f-string with a suffix."""
+    for index, instruction in enumerate(instructions):
+        if _loads_word(instruction):
+            yield index, index
+        elif instruction.name == "BUILD_STRING":
+            last_piece = instructions[index - 1]
+            if _loads_word(last_piece) and "." in last_piece.argument:
+                pieces = operand_spans(instructions, index, instruction.argument)
+                yield min(start for start, _ in pieces), index
 
 
-def _literal_keys(steps: Sequence[Instruction]) -> Iterator[int]:
-    """Yield the instructions that load the word in ``{"data": x}`` or ``"data" in x``."""
-    for at, step in enumerate(steps):
-        pairs = {"CONTAINS_OP": 1, "BUILD_MAP": step.argument}.get(step.name, 0)
-        for start, end in list(operand_spans(steps, at, 2 * pairs))[1::2]:
-            if end - start == 1 and _is_word(steps[start]) and "/" not in steps[start].argument:
+def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[int]:
+    """Yield the index of each instruction that loads the key in ``{"a": x}`` or ``"a" in x``."""
+    for index, instruction in enumerate(instructions):
+        if instruction.name == "CONTAINS_OP":
+            operand_count = 2
+        elif instruction.name == "BUILD_MAP":
+            operand_count = 2 * instruction.argument
+        else:
+            continue
+
+        # The operands are listed last first, so each key comes after its value or container.
+        key_spans = list(operand_spans(instructions, index, operand_count))[1::2]
+        for start, end in key_spans:
+            key = instructions[start]
+            if end - start == 1 and _loads_word(key) and "/" not in key.argument:
                 yield start
 
 
-def _is_word(step: Instruction) -> bool:
-    is_text = step.name == "LOAD_CONST" and type(step.argument) is str
-    return is_text and bool(re.search(r"\w", step.argument))
+def _loads_word(instruction: Instruction) -> bool:
+    """Return whether an instruction loads a string that has at least one letter or digit."""
+    is_string = instruction.name == "LOAD_CONST" and type(instruction.argument) is str
+    return is_string and bool(re.search(r"\w", instruction.argument))
 
 
-def _arguments_of_joins(steps: Sequence[Instruction]) -> Iterator[int]:
-    """Yield the instructions between the parentheses of ``Path()`` and ``os.path.join()``."""
-    for start, step in enumerate(steps):
-        is_join = step.argument == "join" and steps[start - 1].argument == "path"
-        if step.name in _LOADS and (is_join or step.argument == "Path"):
-            depth = 0
-            for at in range(start + 1, len(steps)):
-                depth += steps[at].effect or 0
-                if depth < 0 or (depth == 0 and steps[at].name == "CALL"):
-                    break
-                yield at
+def _indexes_of_join_arguments(instructions: Sequence[Instruction]) -> Iterator[int]:
+    """Yield the indexes of the instructions inside ``Path(...)`` and ``os.path.join(...)``."""
+    for start, instruction in enumerate(instructions):
+        if instruction.name not in _NAME_LOADS:
+            continue
+        is_path_join = instruction.argument == "join" and instructions[start - 1].argument == "path"
+        if not (is_path_join or instruction.argument == "Path"):
+            continue
+
+        # The arguments end when the stack is back at the depth that it had before them.
+        stack_depth = 0
+        for index in range(start + 1, len(instructions)):
+            stack_depth += instructions[index].effect or 0
+            if stack_depth < 0 or (stack_depth == 0 and instructions[index].name == "CALL"):
+                break
+            yield index

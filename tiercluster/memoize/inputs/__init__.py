@@ -1,17 +1,31 @@
 """What a result depends on outside the program: files, the environment and URLs.
 
-watching      what Python is seen to read during a run
-patches       the audit hook and the wrappers that report to `watching`
-value_strings    the strings in its arguments and variables
-named_files   the files that its strings name, which native code may read unseen
-folders       the files below a named folder
-file_rules    the four rules that say which of those files count
-private_names which names of missing files may be stored
-environment   which environment variables matter
-doubles       the mocks and patches that tests have put in place
-outputs       the written files that a pickled result names
-recording     all those as inputs, with their states
-traces        the inputs as they are stored with the result, and checked at a hit
-files         the state of a path, by way of `file_hashes` and `hashing_process`
-depends_on    the option of that name
+While the function runs:
+
+    patches        installs the audit hook and the wrappers
+    events         interprets what they report, with the help of `callers`
+    watching       collects that for each run
+    earlier_runs   remembers the settings that a library has read only once
+    workers        detects worker processes, which cannot be watched
+
+After the run:
+
+    value_strings  finds the strings in its arguments and variables
+    named_files    finds the files that those strings name, which native code may read unseen
+    folders        lists the files below a named folder
+    file_rules     decides which of all those files the result depends on
+    file_choices   tells which files of a folder the run has chosen
+    file_changes   tells which files the run has written
+    private_names  decides which names of missing files may be stored
+    environment    decides which environment variables matter
+    doubles        lists the mocks and patches that tests have put in place
+    outputs        finds the written files that a pickled result names
+    recording      turns all of these into inputs, with their states
+    relocation     decides where another checkout has to look for each file
+
+At a hit:
+
+    traces         stores the inputs with the result, and checks them
+    files          reads the state of a path, by way of `file_hashes`
+    depends_on     implements the option of that name
 """

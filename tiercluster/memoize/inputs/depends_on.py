@@ -1,4 +1,4 @@
-"""The ``depends_on`` option: what a result depends on outside the program."""
+"""Implements ``depends_on``, the option that declares a cached function's external inputs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import call_user_code
@@ -29,6 +29,18 @@ class UncheckableInput(Unavailable):
     """A URL or a file cannot be checked for changes."""
 
 
+class _Probe(NamedTuple):
+    """A function that returns the current value of a dependency.
+
+    Attributes:
+        parameters: The cached function's parameters whose arguments ``function`` takes.
+    """
+
+    symbol: Symbol
+    function: Callable[..., Any]
+    parameters: Sequence[str] = ()
+
+
 class DependsOn:
     """The external dependencies that one function declares in ``depends_on``.
 
@@ -38,7 +50,7 @@ class DependsOn:
     """
 
     def __init__(self, dependencies: Sequence[Dependency], parameters: Collection[str]) -> None:
-        """Sort the dependencies by kind.
+        """Validate the dependencies, and sort them by kind.
 
         Args:
             dependencies: The value of ``depends_on``.
@@ -50,37 +62,38 @@ class DependsOn:
         """
         if not isinstance(dependencies, list | tuple):
             raise TypeError(f"depends_on must be a list, not {dependencies!r}")
+
         self.code: list[Any] = []
         self._paths: list[str] = []
         self._urls: list[str] = []
-        self._probes: list[tuple[Symbol, Callable[..., Any], Sequence[str]]] = []
+        self._probes: list[_Probe] = []
         for dependency in dependencies:
             if isinstance(dependency, str):
-                self._add_text(dependency)
+                self._add_string(dependency)
             elif isinstance(dependency, os.PathLike):
                 self._paths.append(os.fspath(dependency))
             elif isinstance(dependency, type | ModuleType):
-                self.code.append(dependency)
-                if not is_user_code(dependency):
-                    is_class = isinstance(dependency, type)
-                    self._add_library(dependency.__module__ if is_class else dependency.__name__)
+                self._add_class_or_module(dependency)
             elif callable(dependency) and not inspect.iscoroutinefunction(dependency):
                 self._add_function(dependency, parameters)
             else:
                 raise TypeError(
                     f"depends_on takes strings, paths and plain functions, not {dependency!r}"
                 )
-        self.arguments = {name for _, _, names in self._probes for name in names}
 
-    def _add_text(self, text: str) -> None:
+        self.arguments = {name for probe in self._probes for name in probe.parameters}
+
+    def _add_string(self, text: str) -> None:
+        """Add a dependency that is written as ``env:NAME``, ``package:NAME``, a URL or a path."""
         match text.partition(":"):
             case "env", ":", name:
                 symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
-                self._probes.append((symbol, partial(os.getenv, name), ()))
+                self._probes.append(_Probe(symbol, partial(os.getenv, name)))
             case "package", ":", name:
-                if not (version := distribution_version(name)):
+                version = distribution_version(name)
+                if not version:
                     raise ValueError(f"depends_on names {name!r}, which pip has not installed")
-                self._probes.append((Symbol(SymbolKind.PACKAGE_VERSION, name), lambda: version, ()))
+                self._add_package_version(name, version)
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
@@ -90,73 +103,101 @@ class DependsOn:
             case _:
                 self._paths.append(os_path.expanduser(text))
 
-    def _add_library(self, module: str) -> None:
-        """Depend on the version of a module's library, since a library's code is not hashed."""
-        name = module.partition(".")[0]
-        if name not in sys.stdlib_module_names:
-            version = str(library_version(name))
-            self._probes.append((Symbol(SymbolKind.PACKAGE_VERSION, name), lambda: version, ()))
+    def _add_class_or_module(self, definition: type | ModuleType) -> None:
+        """Depend on the code of a class or module, or on the version of its library."""
+        self.code.append(definition)
+        if is_user_code(definition):
+            return
 
-    def _add_function(self, function: Callable[..., Any], parameters: Collection[str]) -> None:
-        listed = signature_of(function, follow_wrapped=True).parameters.values()
-        own = [parameter for parameter in listed if parameter.kind not in VARIADIC]
-        required = [parameter.name for parameter in own if parameter.default is parameter.empty]
-        unknown = [name for name in required if name not in parameters]
+        # The code of a library is not hashed, so its version has to stand in for it.
+        module = definition.__module__ if isinstance(definition, type) else definition.__name__
+        package = module.partition(".")[0]
+        if package not in sys.stdlib_module_names:
+            self._add_package_version(package, str(library_version(package)))
+
+    def _add_package_version(self, package: str, version: str) -> None:
+        self._probes.append(_Probe(Symbol(SymbolKind.PACKAGE_VERSION, package), lambda: version))
+
+    def _add_function(self, function: Callable[..., Any], available: Collection[str]) -> None:
+        """Depend on a function's result, on its code, or on both.
+
+        The function is called for each key, provided that all of its required parameters are among
+        the cached function's parameters (``available``).
+        """
         name = getattr(function, "__name__", type(function).__name__)
-        if unknown and name == "<lambda>":
-            raise ValueError(f"a lambda in depends_on takes {unknown[0]!r}, which is no argument")
-        if not unknown:
-            names = [parameter.name for parameter in own if parameter.name in parameters]
-            self._probes.append((Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()"), function, names))
-        if own and name != "<lambda>":  # the cached function may call it with other arguments
+        is_lambda = name == "<lambda>"
+        all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
+        parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
+
+        unavailable = [
+            parameter.name
+            for parameter in parameters
+            if parameter.default is parameter.empty and parameter.name not in available
+        ]
+        if not unavailable:
+            passed = [parameter.name for parameter in parameters if parameter.name in available]
+            symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
+            self._probes.append(_Probe(symbol, function, passed))
+        elif is_lambda:
+            raise ValueError(
+                f"a lambda in depends_on takes {unavailable[0]!r}, which is no argument"
+            )
+
+        # The cached function may call it with other arguments, so one result does not cover it.
+        if parameters and not is_lambda:
             self.code.append(function)
 
     def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[Symbol, Any]]:
-        """Yield the label and current value of each environment variable, package and function.
+        """Yield the symbol and current value of each environment variable, package and function.
 
         Args:
             arguments: The call's arguments by name. With None, functions that need them are
                 skipped.
         """
-        for label, probe, names in self._probes:
-            if arguments is not None or not names:
-                yield (
-                    label,
-                    call_user_code(probe, **{name: (arguments or {})[name] for name in names}),
-                )
+        for probe in self._probes:
+            if not probe.parameters:
+                yield probe.symbol, call_user_code(probe.function)
+            elif arguments is not None:
+                kwargs = {name: arguments[name] for name in probe.parameters}
+                yield probe.symbol, call_user_code(probe.function, **kwargs)
 
     def paths(self) -> Iterator[str]:
         """Yield the files and directories, with globs expanded. An unmatched glob is kept."""
         for path in self._paths:
+            # An existing path is taken literally, even if it has characters such as ``[``.
             matches = [] if os_path.exists(path) else glob.glob(path, recursive=True)
-            yield from sorted(map(slashed, matches or [path]))
+            yield from sorted(slashed(match) for match in matches or [path])
 
     def validators(self) -> Iterator[tuple[Symbol, str]]:
-        """Yield the label of each URL with its ETag or Last-Modified header. This blocks.
+        """Yield the symbol of each URL with its ETag or Last-Modified header. This blocks.
 
         Raises:
             UncheckableInput: A server cannot be reached, or sends neither header.
         """
         for url in self._urls:
-            label = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
-            yield label, _validator(url, label)
+            symbol = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
+            yield symbol, _fetch_validator(url, label=symbol)
 
 
-def _validator(url: str, label: str) -> str:
+def _fetch_validator(url: str, label: str) -> str:
+    """Return the ETag or Last-Modified header of a URL, which ``label`` names in errors."""
     from http.client import HTTPException  # noqa: PLC0415 - slow to import
     from urllib.error import HTTPError  # noqa: PLC0415
     from urllib.request import Request, urlopen  # noqa: PLC0415
 
-    why = "it has neither an ETag nor a Last-Modified header"
-    for method in ("HEAD", "GET"):  # a signed URL allows only GET; the body is not read
+    problem = "it has neither an ETag nor a Last-Modified header"
+    # A signed URL allows only GET, so try that, too. The body is never read.
+    for method in ("HEAD", "GET"):
         try:
             with urlopen(Request(url, method=method), timeout=URL_TIMEOUT_S) as response:
-                if found := response.headers["ETag"] or response.headers["Last-Modified"]:
-                    return str(found)
+                validator = response.headers["ETag"] or response.headers["Last-Modified"]
+                if validator:
+                    return str(validator)
         except HTTPError as error:
             error.close()
-            why = f"HTTP status {error.code}"
+            problem = f"HTTP status {error.code}"
         except (OSError, HTTPException, ValueError) as error:
-            why = str(getattr(error, "reason", type(error).__name__))
-            break
-    raise UncheckableInput(f"the {label} cannot be checked ({why})")
+            problem = str(getattr(error, "reason", type(error).__name__))
+            break  # The server is unreachable, so another method would not help.
+
+    raise UncheckableInput(f"the {label} cannot be checked ({problem})")

@@ -1,4 +1,4 @@
-"""The test doubles that are in place in this process.
+"""Lists the mocks and other test doubles that are in place in this process.
 
 A key covers a mock that the function names. But a test may also replace something deep inside a
 library, such as the method that sends a request. So a result is stored with the names of all
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import ref
 
 from tiercluster.memoize.code.origins import globals_in
@@ -17,37 +17,67 @@ from tiercluster.values.classes import class_named, package_of
 
 ANY: Final = "a test"  # stands for the doubles that cannot be listed, such as plain assignments
 
-_searches: dict[str, tuple[int, list[ref[Any]]]] = {}  # see `_instances`
+
+class _SearchResult(NamedTuple):
+    """The instances of a class, and the reference count of the class when they were found."""
+
+    reference_count: int
+    instances: list[ref[Any]]
+
+
+_last_searches: dict[str, _SearchResult] = {}  # by the name of the class
 
 
 def in_place() -> set[str]:
-    """Return a name for each patched attribute, and `ANY` if tests are running."""
-    patches = map(vars, _instances("unittest.mock:_patch") + _instances("mock.mock:_patch"))
-    attributes = [patch["attribute"] for patch in patches if "temp_original" in patch]
-    monkeys = _instances("_pytest.monkeypatch:MonkeyPatch")  # a running pytest has some of its own
-    changes = [change for monkey in monkeys for change in getattr(monkey, "_setattr", ())]
-    attributes += [name for owner, name, _ in changes if not _is_of_pytest(owner)]
-    runs_unittest = globals_in(sys.modules.get("unittest.signals")).get("_results")
-    names = {f"a patch of {attribute}" for attribute in attributes}
-    return names | {ANY} if monkeys or runs_unittest else names
+    """Return a description of each patched attribute, plus `ANY` if tests are running."""
+    patched_attributes = []
+    mock_patches = _find_instances("unittest.mock", "_patch")
+    mock_patches += _find_instances("mock.mock", "_patch")
+    for patch in mock_patches:
+        if "temp_original" in vars(patch):  # A patch has this attribute only while it is active.
+            patched_attributes.append(vars(patch)["attribute"])
+
+    # A running pytest always has some of these, which it uses to patch its own classes.
+    monkeypatches = _find_instances("_pytest.monkeypatch", "MonkeyPatch")
+    for monkeypatch in monkeypatches:
+        for owner, attribute, _ in getattr(monkeypatch, "_setattr", ()):
+            if not _belongs_to_pytest(owner):
+                patched_attributes.append(attribute)
+
+    descriptions = {f"a patch of {attribute}" for attribute in patched_attributes}
+    is_unittest_running = globals_in(sys.modules.get("unittest.signals")).get("_results")
+    if monkeypatches or is_unittest_running:
+        descriptions.add(ANY)
+    return descriptions
 
 
-def _is_of_pytest(owner: object) -> bool:
-    return package_of(owner if issubclass(type(owner), type) else type(owner)) == "_pytest"
+def _belongs_to_pytest(owner: object) -> bool:
+    owner_class = owner if issubclass(type(owner), type) else type(owner)
+    return package_of(owner_class) == "_pytest"
 
 
-def _instances(name: str) -> list[Any]:
-    """Return the objects of a class, if it is loaded. Neither library has a list of its patches.
+def _find_instances(module: str, class_name: str) -> list[Any]:
+    """Return all instances of a class, or an empty list if its module is not loaded.
 
-    A search goes through all objects, so it is repeated only if an instance may have come or gone.
-    Each instance holds a reference to its class.
+    Neither mock nor pytest keeps a list of its patches, so this asks the garbage collector.
     """
-    if name.partition(":")[0] not in sys.modules or (kind := class_named(name)) is None:
+    if module not in sys.modules:
         return []
-    count = sys.getrefcount(kind)
-    last_count, known = _searches.get(name, (0, []))
-    found = [instance() for instance in known]
-    if count != last_count or None in found:
-        found = [item for item in gc.get_referrers(kind) if type(item) is kind]
-        _searches[name] = count, list(map(ref, found))
-    return found
+    qualified_name = f"{module}:{class_name}"
+    cls = class_named(qualified_name)
+    if cls is None:
+        return []
+
+    # Searching all objects is slow. Each instance holds a reference to its class, so the last
+    # result is still valid if its instances are alive and the reference count is unchanged.
+    reference_count = sys.getrefcount(cls)
+    last_search = _last_searches.get(qualified_name)
+    if last_search is not None and last_search.reference_count == reference_count:
+        instances = [reference() for reference in last_search.instances]
+        if None not in instances:
+            return instances
+
+    instances = [referrer for referrer in gc.get_referrers(cls) if type(referrer) is cls]
+    references = [ref(instance) for instance in instances]
+    _last_searches[qualified_name] = _SearchResult(reference_count, references)
+    return instances

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
@@ -15,15 +15,15 @@ from tiercluster.platforms.paths import os_path
 _LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
 _BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
 _CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")
-_ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
-_SERVICE = lazy_pattern(
+_ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(?P<name>\w+)\s*=(?P<value>.*)")
+_SERVICE_VARIABLE = lazy_pattern(
     r"(?!.*(PROXY|OTEL_|METADATA))(\w+_)?((BASE|API|SERVER)_(URL|BASE|HOST|VERSION)|(?<=_)HOST"
     r"|ENDPOINT(_URL\w*)?|REGION(_NAME)?|CLOUD_(LOCATION|PROJECT)|(MODEL|DEPLOYMENT)(_NAME|_ID)?"
     r"|(CUSTOM|DEFAULT)_(HEADERS|QUERY)|(?<=_)(PROJECT|ORG|ORGANIZATION)(_ID)?)",
     re.I,
 )
 # These differ among shells and users, and have names that programs also use for other things.
-_OF_SESSION = frozenset(
+_SESSION_VARIABLES = frozenset(
     (
         *("PATH", "HOME", "USER", "USERNAME", "LOGNAME", "HOSTNAME", "HOST", "NAME", "PWD"),
         *("SHELL", "TERM", "LANG", "LANGUAGE", "DISPLAY", "EDITOR", "MAIL", "TMP", "TEMP", "CI"),
@@ -37,22 +37,29 @@ READ_BY_PYTHON: Final = re.compile(
     r"|USERPROFILE|PATHEXT|ComSpec"
 )
 # `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
-OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
+READ_BY_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 
 
 def may_be_credential(text: str) -> bool:
-    """Whether this string has the form of an address, a connection string or a key."""
+    """Return whether a string looks like an email address, a connection string or an API key."""
     return bool(_LOGIN().search(text) or _BASE64().fullmatch(text))
 
 
 def value_digest(value: str | None) -> bytes:
     """Hash a variable's value, without the password if the value is a URL."""
-    return digest_of(value and _CREDENTIALS_IN_URL().sub(r"\1@", value))
+    if value:
+        value = _CREDENTIALS_IN_URL().sub(r"\1@", value)
+    return digest_of(value)
+
+
+def settings_digest(settings: Mapping[str, str]) -> bytes:
+    """Hash the names and values of several environment variables."""
+    return digest_of(sorted((name, value_digest(value)) for name, value in settings.items()))
 
 
 def selects_service(name: str) -> bool:
     """Return whether an environment variable's name suggests an API endpoint, region or model."""
-    return bool(_SERVICE().fullmatch(name))
+    return bool(_SERVICE_VARIABLE().fullmatch(name))
 
 
 def may_be_setting(name: str) -> bool:
@@ -60,26 +67,28 @@ def may_be_setting(name: str) -> bool:
 
     Names of the shell's session, such as ``PATH`` or ``USER``, often mean something else.
     """
-    return name not in _OF_SESSION
+    return name not in _SESSION_VARIABLES
 
 
-def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str, str]:
-    """Return the variables that some code may pick from a copy of the whole environment.
+def named_settings(identifiers: Collection[str], strings: Collection[str]) -> dict[str, str]:
+    """Return the variables that some code may take from a copy of the whole environment.
 
-    A variable matches by its name, as a field of a settings class, or by a prefix. Secrets are left
-    out.
+    For example, ``APP_PORT`` is returned if the code has the string ``"APP_PORT"``, a field called
+    ``app_port``, or the prefix ``"app_"``. Secrets are never returned.
 
     Args:
-        words: The names of the attributes and globals that the code reads.
+        identifiers: The names of the attributes and globals that the code reads.
         strings: The strings in the code and its variables.
     """
     prefixes = tuple(text.upper() for text in strings if text.endswith("_") and text[0].isalpha())
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if name in strings or name in words or name.lower() in words or name.startswith(prefixes)
-        if may_be_setting(name) and not is_secret(name, value)
-    }
+
+    settings = {}
+    for name, value in os.environ.items():
+        is_identifier = name in identifiers or name.lower() in identifiers
+        is_mentioned = is_identifier or name in strings or name.startswith(prefixes)
+        if is_mentioned and may_be_setting(name) and not is_secret(name, value):
+            settings[name] = value
+    return settings
 
 
 def is_dotenv(path: str) -> bool:
@@ -89,9 +98,11 @@ def is_dotenv(path: str) -> bool:
 
 def dotenv_digest(text: str) -> bytes:
     """Hash the text of a ``.env`` file without the values of its secrets."""
-    return digest_of([_without_secret(line) for line in text.splitlines()])
-
-
-def _without_secret(line: str) -> str | bytes:
-    found = _ASSIGNMENT().fullmatch(line)
-    return found[1] if found and is_secret(found[1], found[2]) else value_digest(line)
+    described_lines: list[str | bytes] = []
+    for line in text.splitlines():
+        assignment = _ASSIGNMENT().fullmatch(line)
+        if assignment and is_secret(assignment["name"], assignment["value"]):
+            described_lines.append(assignment["name"])
+        else:
+            described_lines.append(value_digest(line))
+    return digest_of(described_lines)

@@ -1,4 +1,4 @@
-"""The hashes of files, which the program's own process never opens.
+"""Hashes files in helper processes, so that the program's own process never opens them.
 
 Closing any descriptor of a file ends all POSIX locks that the process has on that file, whichever
 thread or library took them. SQLite and DuckDB rely on such locks:
@@ -37,67 +37,64 @@ MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
 MAX_HASHERS: Final = 8  # helper processes of one program; further threads take turns
 TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
-_KERNEL = ("/proc/", "/sys/")
+_KERNEL_FOLDERS = ("/proc/", "/sys/")
+_NOT_FOUND_ERRORS = (errno.ENOENT, errno.ENOTDIR)
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
-_turns = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
-_idle: list[Hasher] = []
+_hasher_locks = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
+_idle_hashers: list[Hasher] = []
 
 
-def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
-    """Return the hash of each regular file that still exists, by path.
+def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
+    """Return the hash of each regular file that still exists, given the statuses by path.
 
-    A file is not read again if its status shows that it was hashed before.
+    A file is not read again if its *stamp* (inode, size and times) shows that it was hashed before.
 
     Raises:
         UncheckableInput: A file cannot be read, or not without side effects.
     """
-    found = {
-        path: known for path, status in files.items() if (known := _digests.get(stamp_of(status)))
+    digests = {}
+    unknown_files = {}
+    for path, status in files.items():
+        digest = _digests.get(stamp_of(status))
+        if digest:
+            digests[path] = digest
+        else:
+            unknown_files[path] = status
+    if not unknown_files:
+        return digests
+
+    # A file can change without getting a new stamp if it was modified within the last clock tick,
+    # or if it is in /proc, where files have no size.
+    reliable_stamps = {
+        path: stamp_of(status)
+        for path, status in unknown_files.items()
+        if status.st_size and is_settled(status)
     }
-    if not (new := [path for path in files if path not in found]):
-        return found
-    # The files of /proc never change their stamps, and have no size.
-    lasting = {
-        path: stamp_of(files[path])
-        for path in new
-        if files[path].st_size and is_settled(files[path])
-    }
-    found |= _from_table(lasting)
-    if not (new := [path for path in new if path not in found]):
-        return found
-    try:
-        answers = _ask([(_shared_name(path, files[path]), lasting.get(path, ())) for path in new])
-    except (OSError, EOFError) as error:
-        text = f"the file {new[0]} cannot be checked: no Python process could hash it ({error})"
-        raise UncheckableInput(text) from error
-    for path, answer in zip(new, answers, strict=True):
-        status = files[path]
-        match answer:
-            case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):
-                found[path] = digest
-                if path in lasting:
-                    _digests.put(stamp_of(status), digest)
-            case int(number) if number not in (errno.ENOENT, errno.ENOTDIR):
-                found[path] = b"error %d" % number
-            case _ if os_path.exists(path):
-                raise UncheckableInput(
-                    f"the file {path} cannot be checked: it was replaced or deleted"
-                )
-    return found
+    digests |= _look_up_in_shared_table(reliable_stamps)
+
+    files_to_read = {path: status for path, status in unknown_files.items() if path not in digests}
+    if files_to_read:
+        digests |= _hash_in_helper(files_to_read, reliable_stamps)
+    return digests
 
 
-def _from_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
-    """Return the hashes that this user's processes have already computed, by path."""
-    if (table := opened_table(_table_path(system.geteuid()))) is None:
+def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
+    """Return the hashes that this user's other processes have already computed, by path."""
+    table = opened_table(_table_path(system.geteuid()))
+    if table is None:
         return {}
+
+    digests = {}
     try:
-        found = {path: known for path in stamps if (known := look_up(table, stamps[path]))}
+        for path, stamp in stamps.items():
+            digest = look_up(table, stamp)
+            if digest:
+                digests[path] = digest
+                _digests.put(stamp, digest)
     finally:
         os.close(table)
-    for path, digest in found.items():
-        _digests.put(stamps[path], digest)
-    return found
+    return digests
 
 
 @cache
@@ -107,52 +104,95 @@ def _table_path(user: int) -> str:
     return str(default_parent() / f"{TABLE}-{user}")
 
 
-def _shared_name(path: str, status: os.stat_result) -> bytes:
+def _hash_in_helper(
+    files: Mapping[str, os.stat_result], reliable_stamps: Mapping[str, Stamp]
+) -> dict[str, bytes]:
+    """Have a helper process hash the files, and remember the hashes of those with reliable stamps.
+
+    Files that have been deleted in the meantime are omitted from the result.
+    """
+    try:
+        questions = [
+            (_path_for_helper(path, status), reliable_stamps.get(path, ()))
+            for path, status in files.items()
+        ]
+        answers = _ask_any_hasher(questions)
+    except (OSError, EOFError) as error:
+        first_path = next(iter(files))
+        raise UncheckableInput(
+            f"the file {first_path} cannot be checked: no Python process could hash it ({error})"
+        ) from error
+
+    digests = {}
+    for (path, status), answer in zip(files.items(), answers, strict=True):
+        match answer:
+            case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):
+                digests[path] = digest
+                if path in reliable_stamps:
+                    _digests.put(reliable_stamps[path], digest)
+            case int(error_number) if error_number not in _NOT_FOUND_ERRORS:
+                digests[path] = b"error %d" % error_number
+            case _ if os_path.exists(path):
+                # The helper found a different file at that path, or none at all.
+                raise UncheckableInput(
+                    f"the file {path} cannot be checked: it was replaced or deleted"
+                )
+    return digests
+
+
+def _path_for_helper(path: str, status: os.stat_result) -> bytes:
     """Return a path that means the same in another process, unlike ``a.csv`` or ``/dev/stdin``."""
-    real = os_path.realpath(path)
-    # Reading one of the kernel's restricted files can be an action: /proc/kmsg is consumed.
-    if real.startswith(_KERNEL) and not status.st_mode & stat.S_IROTH:
+    real_path = os_path.realpath(path)
+
+    # Reading one of the kernel's restricted files can have side effects: /proc/kmsg is consumed.
+    is_world_readable = status.st_mode & stat.S_IROTH
+    if real_path.startswith(_KERNEL_FOLDERS) and not is_world_readable:
         raise UncheckableInput(f"the kernel's file {path} cannot be checked without consuming it")
-    return os.fsencode(real)
+    return os.fsencode(real_path)
 
 
-def _ask(questions: list[Question]) -> list[Answer]:
-    """Have a helper process hash some files. An interrupted helper is not used again.
+def _ask_any_hasher(questions: list[Question]) -> list[Answer]:
+    """Send a request to an idle helper process, or else to a new one.
 
     Raises:
         OSError: No process can be started, or its pipe is broken.
         EOFError: The process has died.
     """
-    with _turns[threading.get_native_id() % MAX_HASHERS]:
-        with suppress(IndexError, OSError, EOFError):  # there is none, or it has ended since
-            return _ask_of(_idle.pop(), questions)
-        return _ask_of(Hasher(interpreter, _table_path(system.geteuid())), questions)
+    # Threads share a fixed number of locks, which limits the number of helpers.
+    with _hasher_locks[threading.get_native_id() % MAX_HASHERS]:
+        # There may be no idle helper, or it may have exited since its last request.
+        with suppress(IndexError, OSError, EOFError):
+            return _ask_hasher(_idle_hashers.pop(), questions)
+
+        new_hasher = Hasher(interpreter, _table_path(system.geteuid()))
+        return _ask_hasher(new_hasher, questions)
 
 
-def _ask_of(hasher: Hasher, questions: list[Question]) -> list[Answer]:
+def _ask_hasher(hasher: Hasher, questions: list[Question]) -> list[Answer]:
+    """Send a request to a helper process, and keep the helper for reuse if all goes well."""
     try:
         answers = hasher.ask(questions)
     except BaseException:
-        hasher.close()
+        hasher.close()  # Its late answers would be mistaken for those to the next request.
         raise
-    _idle.append(hasher)
+    _idle_hashers.append(hasher)
     return answers
 
 
 @atexit.register
-def _close_idle() -> None:
-    with suppress(IndexError):
+def _close_idle_hashers() -> None:
+    with suppress(IndexError):  # Another thread may take the last one at any time.
         while True:
-            _idle.pop().close()
+            _idle_hashers.pop().close()
 
 
-def _begin_anew() -> None:
-    """Drop the inherited locks and helper processes after a fork.
+def _reset_after_fork() -> None:
+    """Drop the inherited locks and helper processes in the child of a fork.
 
-    The child of a fork must not read its parent's answers, or wait for its parent's threads.
+    The child must not read its parent's answers, or wait for its parent's threads.
     """
-    _turns[:] = [threading.RLock() for _ in _turns]
-    _close_idle()
+    _hasher_locks[:] = [threading.RLock() for _ in _hasher_locks]
+    _close_idle_hashers()
 
 
-system.register_at_fork(after_in_child=_begin_anew)
+system.register_at_fork(after_in_child=_reset_after_fork)

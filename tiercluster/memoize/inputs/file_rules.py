@@ -1,12 +1,12 @@
-"""The four rules that say which files a cached result depends on.
+"""Decides which files the result of a cached function depends on, once the function has run.
 
 1. Each file that the run *opens* or looks for.
 2. Each file or folder that its arguments, variables or code *name*.
 3. The files that it *lists*.
 4. The files that it *writes*, which must stay as it has left them.
 
-There is one exception. If the run has *picked* some files of a kind from a folder, the others of
-that kind do not count.
+There is one exception. If the run has *chosen* some files of a type from a folder, it does not
+depend on the other files of that type: see `file_choices`.
 
 See docs/design/inputs.md#which-files-count.
 """
@@ -14,345 +14,553 @@ See docs/design/inputs.md#which-files-count.
 from __future__ import annotations
 
 import stat
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import chain, dropwhile, filterfalse, islice
 from typing import Any, Final, NamedTuple
 
-from tiercluster.common.file_stamps import TICK_NS, stamp_of
+from tiercluster.common.file_stamps import TICK_NS
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
-from tiercluster.platforms.files import open_for_writing
 from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path, slashed
 
-from . import files, named_files
-from .files import ABSENT, EMPTY, Listing, upwards
-from .folders import Folder, kind_of
-from .named_files import CallStrings, is_specific
-from .private_names import Secrets, has_usual_name, is_clearly_path
+from . import files
+from .file_changes import FileChanges
+from .file_choices import SOURCE_TYPES, FileChoices
+from .files import ABSENT, EMPTY, Listing, path_and_parents
+from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
+from .named_files import CallStrings, is_specific_path
+from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
-from .value_strings import Search, strings_in
-from .watching import Read, Reader, Watch
+from .value_strings import FileSearch, strings_in
+from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their sizes and times are checked.
 MAX_HASHED_BYTES: Final = 2**30
 
-_SOURCES = frozenset(("*.py", "*.ipynb"))  # the key has the code that matters, without comments
-_FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO|)Error|(IO|Base|)Exception")
-_WRITER = lazy_pattern(
-    r"(im)?write(?!_text|_bytes)\w*|\w*Writer|(sink|save|dump|export|create_|download)\w*|COPY"
-    r"|copy\w+|to_(csv|json|excel|pickle|parquet|file|hdf|netcdf|feather|zarr|disk|raster)"
-    r"|Pool|Process\w*Executor|Parallel"
-)
+# The exceptions that code may catch in order to carry on without a missing file.
+_READ_ERROR = lazy_pattern(r"(FileNotFound|OS|\w*IO|)Error|(IO|Base|)Exception")
 
 
-class File(NamedTuple):
+class FileInput(NamedTuple):
     """A path that a cached result depends on, and how to check it for changes.
 
     Attributes:
-        name: The path as the run has spelled it.
+        name: The path as the run spelled it.
         kind: Which aspect of it is checked.
-        also: Further states in which the result is valid, besides the present one.
+        other_valid_states: Further states in which the result is valid, besides the current one.
         group: The files with which it was found, if the run may have read only some of those.
-        pattern: For a folder, the kinds of files that count, separated by spaces; empty for all.
+        file_types: For a folder, the types of files that matter; empty if all of them do.
     """
 
     name: str
     kind: Kind = Kind.FILE
-    also: tuple[bytes, ...] = ()
+    other_valid_states: tuple[bytes, ...] = ()
     group: Listing | None = None
-    pattern: str = ""
+    file_types: Sequence[str] = ()
+
+    @property
+    def pattern(self) -> str:
+        """The ``file_types`` in the form in which they are stored."""
+        return " ".join(self.file_types)
 
 
 class FileRules:
-    """Applies the rules to one finished run.
+    """Finds the files, folders and listings that one finished run depends on.
 
-    A *path* is absolute, with symbolic links resolved. A *name* is as the run has spelled it.
+    A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
 
     Args:
         watch: What Python was seen to use during the run.
-        names: The call's strings.
+        strings: The strings in the call's code and arguments.
         project: The directory of the checkout with a final slash, or empty.
-        keyed: The names of the files that the call's key already covers.
+        files_in_key: The names of the files that the call's key already covers.
 
     Attributes:
-        files: The files and folders that count, by path.
-        listings: The listings that count, with what they have found.
+        changes: The files that the run read and wrote.
+        files: The files and folders that the result depends on, by path.
+        listings: The listings that the result depends on, with the names in them.
         named: The names of the existing files that the call gives in full.
         too_large: The folders that have too many files to be checked.
     """
 
     def __init__(
-        self, watch: Watch, names: CallStrings, project: str, keyed: Collection[str]
+        self, watch: Watch, strings: CallStrings, project: str, files_in_key: Collection[str]
     ) -> None:
         self._watch = watch
-        self._names = names
+        self._strings = strings
         self._project = project
-        self._real = files.RealPaths()
-        self._keyed = {self.path_of(name): name for name in keyed}
-        self._secrets = Secrets(names)
-        # Copies, since a thread of the run may still be adding to these.
-        self._read = dict(watch.read)
-        self._written = dict(watch.written)
-        self._listed = dict(watch.listings)
-        self.files: dict[str, File] = {}
+        self.changes = FileChanges(watch, strings)
+        self._path_of = self.changes.path_of
+        self._files_in_key = {self._path_of(name): name for name in files_in_key}
+        # This is a copy, since a thread of the run may still be adding to the original.
+        self._seen_listings = dict(watch.listings)
+
+        self.files: dict[str, FileInput] = {}
         self.listings: dict[Listing, Sequence[str]] = {}
         self.named: list[str] = []
         self.too_large: set[str] = set()
 
     def apply(self, result: Any) -> None:
-        """Fill in the attributes. ``result`` is what the function has returned."""
-        self._add_opened()
-        self._add_named()
-        self._add_listed()
-        self._add_written(result)
-        self._add_looked_for()  # last, since it adds least about a file
+        """Fill in the attributes. ``result`` is what the function returned."""
+        self._add_opened_files()
+        self._add_named_files()
+        self._add_listed_files()
+        self._add_written_files(result)
+        # This comes last, since a file's existence needs no check if its contents are checked.
+        self._add_probed_files()
 
-    def path_of(self, name: str) -> str:
-        return self._real[self._watch.absolute(name)]
+    def listed_names(self) -> Iterator[str]:
+        """Yield each name in the ``listings``, joined to its directory."""
+        for listing, names in self.listings.items():
+            yield from listing.paths_of(names)
 
-    def only_opened(self) -> list[str]:
-        """Return the files that the run has read, or none if it has other data for native code.
+    def possible_settings_files(self) -> list[str]:
+        """Return the input files if Python has read all of them, and an empty list otherwise.
 
-        Files that may be locked are left out, since reading them would end the locks.
+        In the first case, native code may have been given file names that came from these files.
+        Files that may be locked are omitted, since reading them again would release the locks.
         """
-        inputs = [path for path, file in self.files.items() if file.kind is not Kind.OUTPUT]
-        paths = list(filter(os_path.isfile, (*inputs, *self._keyed)))
-        if not all(path in self._read for path in paths):
+        input_paths = [path for path, file in self.files.items() if file.kind is not Kind.OUTPUT]
+        paths = [path for path in (*input_paths, *self._files_in_key) if os_path.isfile(path)]
+        if not all(path in self.changes.read for path in paths):
             return []
-        unwritten = filterfalse(self._watch.rewritten.__contains__, paths)
-        return [path for path in unwritten if not self._read[path].is_database]
 
-    def has_overlooked(self, name: str) -> bool:
-        """Return whether no rule has considered a file or folder."""
-        path = self.path_of(name)
-        is_passed_over = kind_of(name) in self._picked_kinds.get(os_path.dirname(path), ())
-        is_opened = self._watch.absolute(name) in self._opened_or_above
-        is_used = is_opened or path in self._written_directories
-        return self._counts(path) and not (is_passed_over or is_used or self._is_output(path))
+        return [
+            path
+            for path in paths
+            if path not in self._watch.rewritten and not self.changes.read[path].is_database
+        ]
+
+    def is_overlooked(self, name: str) -> bool:
+        """Return whether a file or folder could be an input, but no rule has considered it."""
+        path = self._path_of(name)
+        if not self._may_be_input(path):
+            return False
+
+        was_passed_over = file_type_of(name) in self._choices.chosen_in(os_path.dirname(path))
+        was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
+        return not (was_passed_over or was_used or self.changes.is_output(path))
+
+    @cached_property
+    def _choices(self) -> FileChoices:
+        return FileChoices(
+            self._watch,
+            self._strings,
+            self.changes,
+            listings=self._seen_listings,
+            files_in_key=self._files_in_key.values(),
+            named=self.named,
+        )
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
 
-    def _add_opened(self) -> None:
-        for path, read in self._read.items():
-            if self._counts(path) and self._is_data(path, read):
+    def _add_opened_files(self) -> None:
+        """Add the data files that Python opened for reading."""
+        for path, read in self.changes.read.items():
+            if not (self._may_be_input(path) and self._is_input_data(path, read)):
+                continue
+
+            if self._is_requested_by_user(read.name, read.caller) or self._is_in_project(path):
+                file = FileInput(read.name)
+            else:
                 # A colleague's machine may lack the downloads and settings of a library.
-                is_needed = self._is_users(read.name, read.reader) or self._is_near(path)
-                self.files[path] = File(read.name, also=() if is_needed else (ABSENT,))
-                if read.is_database:
-                    self._add_side_files(self.files[path])
+                file = FileInput(read.name, other_valid_states=(ABSENT,))
 
-    def _is_data(self, path: str, read: Read) -> bool:
-        """Return whether an opened file was there before the run, and is not a library's own."""
-        if not read.status or not stat.S_ISREG(read.status.st_mode) or self.is_made(path):
+            self.files[path] = file
+            if read.is_database:
+                self._add_companions(file)
+
+    def _is_input_data(self, path: str, read: FileRead) -> bool:
+        """Return whether an opened file existed before the run, and is not a library's own file."""
+        if read.status is None or not stat.S_ISREG(read.status.st_mode):
             return False
-        if read.status.st_ctime_ns > self._watch.began_ns - TICK_NS and not os_path.exists(path):
-            return False  # a temporary file, which native code or another process has written
-        if read.reader is Reader.USER or self._names.spells_out(read.name):
+        if self.changes.is_in_new_directory(path):
+            return False
+
+        is_new = read.status.st_ctime_ns > self._watch.began_ns - TICK_NS
+        if is_new and not os_path.exists(path):
+            return False  # It was a temporary file, written by native code or another process.
+
+        if read.caller is Caller.USER or self._strings.mentions_file(read.name):
             return True
-        # A library keeps its own state in files, and is the only one that changes them.
-        if path in self._watch.rewritten or (read.is_database and self.has_changed(path)):
+
+        # If a library both reads and changes a file, it keeps its own state there.
+        if path in self._watch.rewritten or (read.is_database and self.changes.has_changed(path)):
             return False
-        return self._is_users(read.name, read.reader) or not self._is_software(path)
+        return self._is_requested_by_user(read.name, read.caller) or not self._is_software(path)
 
-    def _add_looked_for(self) -> None:
-        examined = sorted(self._watch.lookups["examined"])  # as before a native read
-        near = [name for name in examined if self._is_at_hand(name) or is_remote(name)]
-        self._add_group(None, near)
+    def _add_probed_files(self) -> None:
+        """Add the paths that the run tested or looked for, without opening them."""
+        # A library often requests a file's status just before its native code reads the file.
+        examined = sorted(self._watch.examined)
+        self._add_group([name for name in examined if self._is_user_data(name) or is_remote(name)])
+
+        # A listing already covers the existence of its files.
         listed = set(map(self._watch.absolute, self.listed_names()))
-        for name in sorted(self._watch.lookups["present"]):
-            if self._watch.absolute(name) not in listed and os_path.exists(self.path_of(name)):
-                self._add_lookup(File(name, Kind.PRESENCE))
-        for name in chain(self._seen_missing(), self._unseen_missing()):
-            if not (os_path.exists(self.path_of(name)) or self._secrets.are_in(name)):
-                self._add_lookup(File(name))
+        for name in sorted(self._watch.tested):
+            if self._watch.absolute(name) not in listed and os_path.exists(self._path_of(name)):
+                self._add_probe(FileInput(name, Kind.PRESENCE))
 
-    def _add_lookup(self, file: File) -> None:
-        path = self.path_of(file.name)
-        is_made = file.kind is Kind.PRESENCE and self.is_made(path)
-        if self._counts(path) and not (is_made or path in self._written):
-            self.files.setdefault(path, file)
+        for name in (*self._missing_for_python(), *self._missing_for_native_code()):
+            is_still_missing = not os_path.exists(self._path_of(name))
+            if is_still_missing and not self._secret_filter.may_reveal_secret(name):
+                self._add_probe(FileInput(name))
 
-    def _seen_missing(self) -> Iterator[str]:
-        """Yield the names that Python has not found.
+    def _add_probe(self, file: FileInput) -> None:
+        """Add a check that a path still exists or is still missing, unless the run created it."""
+        path = self._path_of(file.name)
+        if not self._may_be_input(path) or path in self.changes.written:
+            return
+        if file.kind is Kind.PRESENCE and self.changes.is_in_new_directory(path):
+            return
+        self.files.setdefault(path, file)
 
-        Libraries also look for their own files, and test whether a private text is a path. So their
-        lookups count only if the call names the file, or if it may be a setting such as ``.env``.
-        """
-        lookups = list(self._watch.absent.items())
-        for read in self._read.values():
-            if not read.status:
-                is_users = self._is_users(read.name, read.reader)
-                lookups.append((read.name, Reader.USER if is_users else read.reader))
-        for name, reader in lookups:
-            if reader is Reader.USER or self._watch.absolute(name) in self._missing:
+    @cached_property
+    def _secret_filter(self) -> SecretFilter:
+        return SecretFilter(self._strings)
+
+    def _missing_for_python(self) -> Iterator[str]:
+        """Yield the relevant files that Python tested for or tried to open, and did not find."""
+        for name, caller in list(self._watch.missing.items()):
+            if caller is Caller.USER or self._is_relevant_library_lookup(name):
                 yield name
-            elif self._names.is_in_code(name) or has_usual_name(os_path.basename(name)):
-                beside = os_path.dirname(self.path_of(name))
-                if self._is_at_hand(name) or f"{self._watch.directory}/".startswith(f"{beside}/"):
+
+        for read in self.changes.read.values():
+            if read.status is None:
+                is_requested = self._is_requested_by_user(read.name, read.caller)
+                if is_requested or self._is_relevant_library_lookup(read.name):
+                    yield read.name
+
+    def _is_relevant_library_lookup(self, name: str) -> bool:
+        """Return whether the result depends on a missing file that a library looked for.
+
+        Libraries also look for their own files, and test whether a private text is a path. So a
+        lookup matters only if the call names the file, or if it may be a setting such as ``.env``.
+        """
+        if self._watch.absolute(name) in self._missing_named_files:
+            return True
+
+        is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(
+            os_path.basename(name)
+        )
+        if not is_safe_to_store:
+            return False
+
+        # Libraries search for settings in the working directory and in all directories above it.
+        directory = os_path.dirname(self._path_of(name))
+        is_on_search_path = f"{self._watch.directory}/".startswith(f"{directory}/")
+        return is_on_search_path or self._is_user_data(name)
+
+    def _missing_for_native_code(self) -> Iterator[str]:
+        """Yield the names that native code or another process may have looked for.
+
+        A missing file matters only if there is a sign that the function can do without it.
+        """
+        strings = self._strings
+        yield from strings.argument_paths
+
+        if self._watch.command_words:
+            for name in self._missing_named_files.values():
+                if name in self._watch.command_words:
                     yield name
 
-    def _unseen_missing(self) -> Iterator[str]:
-        """Yield the missing names that native code or another process may have looked for."""
-        names = self._names
-        yield from names.given_paths
-        if self._watch.commands:
-            yield from filter(self._watch.commands.__contains__, self._missing.values())
-        if self._survives_failed_read or not files.EXISTENCE_TESTS.isdisjoint(names.words):
-            yield from filter(names.is_in_code, self._missing.values())
-        if any(test in names.words for test in NATIVE_TESTS.values()):
-            yield from self._missing.values()  # no wrapper sees ``from os.path import exists``
-        if self._survives_failed_read:
-            # Beside the name of an existing file, the others mostly are outputs of later steps.
-            if all(map(names.is_in_code, self.named)):
-                yield from self._missing.values()
-            lists = [value for value in names.arguments.values() if type(value) is list]
-            yield from filter(has_usual_name, filterfalse(is_remote, strings_in(lists)))
+        tests_existence = not files.EXISTENCE_TESTS.isdisjoint(strings.identifiers)
+        if tests_existence or self._catches_read_errors:
+            for name in self._missing_named_files.values():
+                if strings.is_named_in_code(name):
+                    yield name
+
+        # Where `os.path.exists` is native, no wrapper sees ``from os.path import exists``.
+        if any(test in strings.identifiers for test in NATIVE_TESTS.values()):
+            yield from self._missing_named_files.values()
+
+        if self._catches_read_errors:
+            yield from self._arguments_that_may_have_failed()
+
+    def _arguments_that_may_have_failed(self) -> Iterator[str]:
+        """Yield the file names in the arguments that the function may have failed to read."""
+        # If an argument names an existing file, the missing ones mostly are outputs of later steps.
+        has_existing_argument = not all(map(self._strings.is_named_in_code, self.named))
+        if not has_existing_argument:
+            yield from self._missing_named_files.values()
+
+        # The files in a list are all inputs, even if only some of them exist.
+        lists = [value for value in self._strings.arguments.values() if type(value) is list]
+        for text in strings_in(lists):
+            if not is_remote(text) and has_common_suffix(text):
+                yield text
 
     @cached_property
-    def _missing(self) -> dict[str, str]:
-        """The missing names of the call that are surely no private texts, by absolute name."""
-        names = chain(self._names.missing(self._is_public), self._names.paths)
+    def _missing_named_files(self) -> dict[str, str]:
+        """The call's paths, and its missing names that are safe to store, by absolute name."""
+        names = [*self._strings.find_missing(self._is_clearly_file_name), *self._strings.paths]
         return {self._watch.absolute(name): name for name in names}
 
-    def _is_public(self, name: str) -> bool:
-        is_literal = name in self._names.own and " " not in name and kind_of(name) != "*"
-        return is_literal or is_clearly_path(name)
+    def _is_clearly_file_name(self, text: str) -> bool:
+        """Return whether a string is certainly a file name, and not a secret or a private text."""
+        is_literal = text in self._strings.function_strings
+        if is_literal and " " not in text and file_type_of(text) != NO_SUFFIX:
+            return True
+        return is_clearly_path(text)
 
     @cached_property
-    def _survives_failed_read(self) -> bool:
-        return any(map(_FAILED_READ().fullmatch, self._names.words))
+    def _catches_read_errors(self) -> bool:
+        return any(map(_READ_ERROR().fullmatch, self._strings.identifiers))
 
     # --- rule 2: what the call names ------------------------------------------------------------
 
-    def _add_named(self) -> None:
-        words = sorted(self._watch.commands)
-        commands = [word for word in words if not (files.is_of_system(word) or is_in_library(word))]
-        self.named += self._names.files()
-        self.named += filter(os_path.isfile, commands)
-        for name in self.named:
-            if self._add(File(name)):
-                self._add_side_files(File(name))
-        listed = ["/".join(key) for key, seen in self._listed.items() if seen.reader is Reader.USER]
-        for pattern, listings in self._names.globs(commands):
-            if not any(text.endswith(pattern) for text in listed):
-                self._add_glob(listings)  # one that Python has expanded falls under rule 3
-        for listings in self._names.templates():
-            self._add_template(listings)
-        for name in (*self._names.folders(), *filter(is_specific, filter(os_path.isdir, commands))):
-            self._add_folder(os_path.normpath(name))
-        for name, kinds in sorted(self._watch.folders):
-            self._add_tree(name, kinds.split())
-        for value in (*self._names.passed, *self._names.reached):
-            if type(value) not in (str, int, float):
-                self._add_held(value)
+    def _add_named_files(self) -> None:
+        """Add the files, globs and folders that the call names, which native code may have read."""
+        command_words = [
+            word
+            for word in sorted(self._watch.command_words)
+            if not (files.is_system_path(word) or is_in_library(word))
+        ]
 
-    def _add_held(self, value: Any) -> None:
-        """Add what a table, a long list or a library's object names."""
-        # Without another argument to choose by, one opened file is only a look at the data.
-        may_pick = any(other is not value for other in self._names.passed)
-        search = Search(self._names.locate, self._has_unpicked_kind if may_pick else bool)
-        search.add([value])
+        self.named += self._strings.find_files()
+        self.named += filter(os_path.isfile, command_words)
+        for name in self.named:
+            is_new_input = self._add_unopened_file(FileInput(name))
+            if is_new_input:
+                self._add_companions(FileInput(name))
+
+        for pattern, listings in self._strings.find_globs(command_words):
+            if not self._was_expanded_by_user(pattern):  # Otherwise, rule 3 applies to it.
+                self._add_glob(listings)
+        for listings in self._strings.find_templates():
+            self._add_template(listings)
+
+        self._add_named_folders(command_words)
+
+        for value in (*self._strings.argument_values, *self._strings.variable_values):
+            if type(value) not in (str, int, float):
+                self._add_files_in_value(value)
+
+    def _was_expanded_by_user(self, pattern: str) -> bool:
+        return any(
+            f"{listing.directory}/{listing.pattern}".endswith(pattern)
+            for listing, result in self._seen_listings.items()
+            if result.caller is Caller.USER
+        )
+
+    def _add_named_folders(self, command_words: Iterable[str]) -> None:
+        """Add the folders that the call names or passes to a program, or that inner calls use."""
+        folders = self._strings.find_folders()
+        for word in command_words:
+            if os_path.isdir(word) and is_specific_path(word):
+                folders.append(word)
+        for name in folders:
+            self._add_folder(os_path.normpath(name))
+
+        for name, file_types in sorted(self._watch.folders):
+            self._add_check_for_new_files(name, file_types)
+
+    def _add_files_in_value(self, value: Any) -> None:
+        """Add the files and folders that a table, a long list or a library's object names."""
+        search = FileSearch(
+            locate=self._strings.locate,
+            is_worth_searching=lambda sample: self._may_read_all_of(value, sample),
+        )
+        search.search([value])
+        if not search.found:
+            return
         if len(search.found) >= files.MAX_FILES:
             self._watch.is_incomplete = True
-        new = {name for text, name in search.found if slashed(text) not in self._names.texts}
-        names = [name for name in sorted(new) if not self._is_software(self._watch.absolute(name))]
-        self._add_group(None, names)
-        for name in filter(is_specific, filter(os_path.isdir, names)):
-            self._add_folder(name)
+
+        # The first strings of the value are among the call's strings, and have been handled.
+        handled = self._strings.all_strings
+        new_names = {file.name for file in search.found if slashed(file.text) not in handled}
+        names = [
+            name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
+        ]
+
+        self._add_group(names)
+        for name in names:
+            if os_path.isdir(name) and is_specific_path(name):
+                self._add_folder(name)
+
+    def _may_read_all_of(self, collection: Any, sample: Sequence[str]) -> bool:
+        """Judge from a sample whether the run may have read all files in a collection."""
+        # Without another argument to choose by, opening one file was only a look at the data.
+        has_other_argument = any(value is not collection for value in self._strings.argument_values)
+        return not has_other_argument or self._choices.may_read_unopened(sample)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
-        """Add all that matches a pattern which a library expands."""
-        for listing in filter(self._can_list, listings):
-            if (found := listing.names()) or self._survives_failed_read:
-                self.listings.setdefault(listing, found)
-            for name in listing.joined(found):
-                self._add(File(name))
-            self._add_folders_among(listing, listing.joined(found))
+        """Add everything that matches a glob which a library expands, and the list of matches."""
+        for listing in listings:
+            if not self._check_listable(listing):
+                continue
+
+            names = listing.names()
+            # Reading a glob without matches fails, so that matters only if the code carries on.
+            if names or self._catches_read_errors:
+                self.listings.setdefault(listing, names)
+
+            paths = listing.paths_of(names)
+            for path in paths:
+                self._add_unopened_file(FileInput(path))
+            self._add_folders_among(paths, listing)
 
     def _add_template(self, listings: Sequence[Listing]) -> None:
-        """Add what an f-string may name, given its glob in each place."""
-        picked = {listing: self._picked_by(listing) for listing in filter(self._can_list, listings)}
-        if not any(picked.values()) and not any(any(listing.scan()) for listing in picked):
-            self._add_nested(picked)
-        for listing, picks in picked.items():
-            # The working directory is only the place of last resort.
-            has_picked = picks or (listing.directory == "." and any(picked.values()))
-            names = picks if has_picked else listing.paths()
-            if outputs := [name for name in names if self._is_output(self.path_of(name))]:
-                # One f-string may serve both ``load("sales")`` and ``save("totals")``.
-                names = [*picks, *outputs, *self._names.completions(listing)]
-            elif not has_picked and self._survives_failed_read and _is_of_files(listing, names):
-                self.listings.setdefault(listing, listing.names())
-            self._add_group(listing, names)
-            self._add_folders_among(listing, names)
+        """Add the files that an f-string may name, given its glob in each possible directory."""
+        chosen_by_listing = {
+            listing: self._choices.chosen_matches(listing)
+            for listing in listings
+            if self._check_listable(listing)
+        }
+        is_any_chosen = any(chosen_by_listing.values())
 
-    def _add_nested(self, templates: Iterable[Listing]) -> None:
-        """Add what ``DATA / f"{name}.csv"`` may mean if that name has directories in it."""
-        for directory, pattern in templates:
-            is_picked = pattern in self._picked_kinds.get(self.path_of(directory), ())
-            if pattern == kind_of(pattern) and not is_picked and is_specific(directory):
-                folder = Folder(directory, self._watch.leaves_out)
-                if not folder.is_too_large:
-                    self._add_kind(folder, Listing(directory, pattern))
-                elif pattern in folder.kinds():
-                    self.too_large.add(directory)
+        if not is_any_chosen and not any(listing.has_matches() for listing in chosen_by_listing):
+            for listing in chosen_by_listing:
+                self._add_nested_matches(listing)
+
+        for listing, chosen in chosen_by_listing.items():
+            # The working directory is only a fallback, for when nothing was chosen elsewhere.
+            is_narrowed = bool(chosen) or (listing.directory == "." and is_any_chosen)
+            self._add_template_matches(listing, chosen if is_narrowed else None)
+
+    def _add_template_matches(self, template: Listing, chosen: Sequence[str] | None) -> None:
+        """Add the chosen files among an f-string's matches, or all matches if that is None."""
+        names = template.paths() if chosen is None else list(chosen)
+
+        outputs = [name for name in names if self.changes.is_output(self._path_of(name))]
+        if outputs:
+            # One f-string may serve both ``load("sales")`` and ``save("totals")``. The other
+            # matches are probably outputs of other calls, so keep only those that this call names.
+            names = [*(chosen or ()), *outputs, *self._strings.fill_template(template)]
+        elif chosen is None and self._catches_read_errors:
+            # The file may have been missing, so a new match has to cause a miss. A template without
+            # matches or a common suffix is probably just a message that contains a period.
+            is_file_name = bool(names) or has_common_suffix(template.pattern.replace("*", ""))
+            if is_file_name:
+                self.listings.setdefault(template, template.names())
+
+        self._add_group(names, group=template)
+        self._add_folders_among(names, template)
+
+    def _add_nested_matches(self, template: Listing) -> None:
+        """Add the files that ``DATA / f"{name}.csv"`` may mean if ``name`` contains directories."""
+        directory, pattern = template
+        is_file_type = pattern == file_type_of(pattern)
+        if not is_file_type or not is_specific_path(directory):
+            return
+        if pattern in self._choices.chosen_in(self._path_of(directory)):
+            return
+
+        folder = Folder(directory, self._watch.exclusions.excludes_path)
+        if not folder.is_too_large:
+            self._add_files_of_type(folder, template)
+        elif pattern in folder.file_types():
+            self.too_large.add(directory)
 
     def _add_folder(self, name: str) -> None:
-        path = self.path_of(name)
-        if path in self.files or not self._counts(path) or files.holds_software(f"{path}/"):
+        """Add the files below a folder, except for the file types from which the run chose some."""
+        path = self._path_of(name)
+        if path in self.files or not self._may_be_input(path):
             return
-        folder = Folder(name, self._watch.leaves_out)
+        if files.contains_system_folder(f"{path}/"):
+            return
+
+        folder = Folder(name, self._watch.exclusions.excludes_path)
         if folder.is_too_large:
             self.too_large.add(name)
             return
-        is_given = self._names.is_argument(name) or name in self._watch.commands
-        picked = self._picked_kinds.get(path, {})
-        for kind, picks in picked.items():
-            if all(self._is_output(self.path_of(pick)) for pick in picks):
-                self._add_beside_outputs(folder, Listing(name, kind), picks)
-        others = folder.kinds() - picked.keys() - (set() if is_given else _SOURCES)
-        kinds = [kind for kind in sorted(others) if self._add_kind(folder, Listing(name, kind))]
-        if is_given and not picked and len(kinds) == len(others):
-            self._add_tree(name, ())  # nothing tells which kinds the run would read
-        elif kinds:
-            self._add_tree(name, kinds)
-        for gone in filterfalse(os_path.exists, self._moved):
-            if gone.startswith(f"{path}/") and kind_of(gone) not in picked:
-                self._add_lookup(File(gone))
 
-    def _add_kind(self, folder: Folder, group: Listing) -> bool:
-        """Add a folder's files of one kind. Return whether all of them count."""
-        names = group.joined(folder.names(group.pattern))
-        own = list(filter(self._is_picked_output, names))
-        self._add_group(group, own or names)
-        if own:
-            self._add_beside_outputs(folder, group, own)
-        return bool(names) and not own
+        chosen_by_type = self._choices.chosen_in(path)
+        for file_type, chosen in chosen_by_type.items():
+            # Writing a file does not show which of its neighbours the run has read.
+            if all(self.changes.is_output(self._path_of(file)) for file in chosen):
+                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
 
-    def _add_beside_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
-        """Add a folder's files of one kind, except those that look like other calls' outputs."""
-        start = self.path_of(group.directory)
-        inner = (os_path.relpath(self.path_of(name), start) for name in outputs)
-        shapes = {(name.count("/"), self._names.shape_of(name)) for name in inner}
-        self._add_group(group, group.joined(folder.names(group.pattern, but=shapes)))
+        self._add_unchosen_types(name, folder, chosen_types=chosen_by_type.keys())
+        self._add_removed_files(path, chosen_types=chosen_by_type.keys())
 
-    def _add_tree(self, name: str, kinds: Sequence[str]) -> None:
-        """Make a new file in a folder count, if it has one of these kinds, or if none is given."""
-        if known := self.files.get(path := self.path_of(name)):
-            kinds = sorted({*kinds, *known.pattern.split()}) if kinds and known.pattern else ()
-        self.files[path] = File(name, Kind.TREE, pattern=" ".join(kinds))
+    def _add_unchosen_types(self, name: str, folder: Folder, chosen_types: Collection[str]) -> None:
+        """Add a folder's current and future files of the types that the run did not choose."""
+        is_argument = self._strings.is_argument(name) or name in self._watch.command_words
+        file_types = folder.file_types().difference(chosen_types)
+        if not is_argument:
+            file_types -= SOURCE_TYPES
 
-    def _add_folders_among(self, listing: Listing, names: Iterable[str]) -> None:
-        is_anything = listing.pattern == "*" and not is_specific(listing.directory)
-        if not (is_anything or "**" in listing.pattern):
-            for name in filter(os_path.isdir, names):
+        fully_added_types = []
+        for file_type in sorted(file_types):
+            is_fully_added = self._add_files_of_type(folder, Listing(name, file_type))
+            if is_fully_added:
+                fully_added_types.append(file_type)
+
+        if is_argument and not chosen_types and len(fully_added_types) == len(file_types):
+            # Nothing shows which types the run reads, so a new file of any type matters.
+            self._add_check_for_new_files(name, file_types=())
+        elif fully_added_types:
+            self._add_check_for_new_files(name, fully_added_types)
+
+    def _add_removed_files(self, folder_path: str, chosen_types: Collection[str]) -> None:
+        """Add the files that vanished from a folder during the run, which may have read them."""
+        for path in self.changes.added_or_removed:
+            is_in_folder = path.startswith(f"{folder_path}/")
+            if is_in_folder and not os_path.exists(path) and file_type_of(path) not in chosen_types:
+                self._add_probe(FileInput(path))
+
+    def _add_files_of_type(self, folder: Folder, group: Listing) -> bool:
+        """Add a folder's files of the type ``group.pattern``, without the outputs of other calls.
+
+        Return whether the folder has such files, and none had to be skipped as an output.
+        """
+        names = group.paths_of(folder.names(group.pattern))
+        outputs = [name for name in names if self._choices.is_log_or_output_for_call(name)]
+        if outputs:
+            self._add_group(outputs, group=group)
+            self._add_all_but_outputs(folder, group, outputs)
+            return False
+
+        self._add_group(names, group=group)
+        return bool(names)
+
+    def _add_all_but_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
+        """Add a folder's files of one type, except those that resemble this call's outputs.
+
+        If this call wrote ``plot_3.png``, then ``plot_4.png`` is the output of another call.
+        """
+        folder_path = self._path_of(group.directory)
+        output_shapes = set()
+        for output in outputs:
+            relative_path = os_path.relpath(self._path_of(output), folder_path)
+            pattern = self._strings.guess_output_pattern(relative_path)
+            output_shapes.add(FileShape(depth=relative_path.count("/"), pattern=pattern))
+
+        names = folder.names(group.pattern, without=output_shapes)
+        self._add_group(group.paths_of(names), group=group)
+
+    def _add_check_for_new_files(self, name: str, file_types: Sequence[str]) -> None:
+        """Make the result depend on the list of a folder's files of these types.
+
+        An empty ``file_types`` stands for all types.
+        """
+        path = self._path_of(name)
+        existing = self.files.get(path)
+        if existing is not None:
+            if file_types and existing.file_types:
+                file_types = sorted({*file_types, *existing.file_types})
+            else:
+                file_types = ()  # One of the two checks covers all types.
+
+        self.files[path] = FileInput(name, Kind.TREE, file_types=file_types)
+
+    def _add_folders_among(self, matches: Iterable[str], listing: Listing) -> None:
+        """Add the contents of the directories among a listing's matches."""
+        lists_whole_project = listing.pattern == "*" and not is_specific_path(listing.directory)
+        is_recursive = "**" in listing.pattern  # The matches then include those contents already.
+        if lists_whole_project or is_recursive:
+            return
+
+        for name in matches:
+            if os_path.isdir(name):
                 self._add_folder(name)
 
-    def _can_list(self, listing: Listing) -> bool:
-        if not self._counts(self.path_of(listing.directory)):
+    def _check_listable(self, listing: Listing) -> bool:
+        """Return whether a glob may be expanded. Record its directory if that is too large."""
+        if not self._may_be_input(self._path_of(listing.directory)):
             return False
         if "**" in listing.pattern and not files.is_searchable(listing.directory):
             self.too_large.add(listing.directory)
@@ -361,239 +569,144 @@ class FileRules:
 
     # --- rule 3: what the run lists -------------------------------------------------------------
 
-    def _add_listed(self) -> None:
-        for listing, (found, reader) in self._listed.items():
-            path = self.path_of(listing.directory)
-            if not (self._counts(path) and self._is_users(listing.directory, reader)):
+    def _add_listed_files(self) -> None:
+        """Add the directory listings that the run made, and the files in them that it may use."""
+        for listing, result in self._seen_listings.items():
+            if not self._is_listing_an_input(listing, result):
                 continue
-            if reader is Reader.LIBRARY and path in self._written_directories:
-                continue  # it has only numbered its next output
-            # A directory that the run has made is an input if it stays as it was listed: an inbox.
-            if self.is_made(path) and not (os_path.isdir(path) and listing.names() == found):
-                continue
-            self.listings[listing] = found
-            if len(found) >= files.MAX_FILES:
-                self.too_large.add(listing.directory)
-            names = self._unless_picked(listing, listing.joined(found))
-            self._add_group(listing, names)
-            unlisted = (name for name in names if Listing(name, "*") not in self._listed)
-            self._add_folders_among(listing, unlisted)
 
-    def listed_names(self) -> Iterator[str]:
-        for listing, found in self.listings.items():
-            yield from listing.joined(found)
+            self.listings[listing] = result.names
+            if len(result.names) >= files.MAX_FILES:
+                self.too_large.add(listing.directory)
+
+            names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
+            self._add_group(names, group=listing)
+
+            # A subdirectory that the run has also listed gets its own turn in this loop.
+            unlisted = [name for name in names if Listing(name, "*") not in self._seen_listings]
+            self._add_folders_among(unlisted, listing)
+
+    def _is_listing_an_input(self, listing: Listing, result: ListingResult) -> bool:
+        """Return whether a change in a directory that the run listed should cause a miss."""
+        path = self._path_of(listing.directory)
+        if not self._may_be_input(path):
+            return False
+        if not self._is_requested_by_user(listing.directory, result.caller):
+            return False
+
+        # A library lists its output directory only to find the next free name, such as ``run7``.
+        if result.caller is Caller.LIBRARY and path in self.changes.modified_directories:
+            return False
+
+        # A directory that the run created is an input only if the run left it alone, like an inbox.
+        if self.changes.is_in_new_directory(path):
+            return os_path.isdir(path) and listing.names() == result.names
+        return True
 
     # --- rule 4: what the run writes ------------------------------------------------------------
 
-    def _add_written(self, result: Any) -> None:
-        """Add what Python has written. `_add` recognizes the named files that native code has."""
-        if not (self._written or self._may_write_unseen):
+    def _add_written_files(self, result: Any) -> None:
+        """Add the files that the run wrote for the user, since a hit would not write them again.
+
+        Named files that native code wrote have already been recognized by `_add_unopened_file`.
+        """
+        if not (self.changes.written or self.changes.may_write_natively):
             return
-        returned = list(filterfalse(is_remote, file_names_in(strings_in(result))))
-        returned = list(filter(os_path.exists, returned))
-        starts = set(map(self.path_of, filter(is_specific, returned)))
-        for path, (name, writer) in self._written.items():
-            is_kept = writer is Reader.USER and not path.startswith(f"{self._real[SHARED_TEMP]}/")
-            if is_kept or self._is_at_hand(name) or not starts.isdisjoint(upwards(path)):
-                self._add(File(name))
-        for name in returned:
-            if self._is_output(self.path_of(name)):
-                self._add(File(name))
 
-    def _is_output(self, path: str) -> bool:
-        """Return whether the run has written a file, or probably has through native code."""
-        if path in self._written or self.is_made(path):
-            return True
-        may_write = self._may_write_unseen or os_path.dirname(path) in self._filled_by_libraries
-        return may_write and path not in self._read and self.has_changed(path)
+        returned_names = [
+            name
+            for name in file_names_in(strings_in(result))
+            if not is_remote(name) and os_path.exists(name)
+        ]
+        returned_paths = {self._path_of(name) for name in returned_names if is_specific_path(name)}
 
-    @cached_property
-    def _may_write_unseen(self) -> bool:
-        """Whether a file that has changed unseen during the run may be the run's own work.
+        # Skip temporary files and the private files of libraries, unless the result refers to them.
+        temp_prefix = f"{self.changes.real_paths[SHARED_TEMP]}/"
+        for path, write in self.changes.written.items():
+            is_saved_by_user = write.caller is Caller.USER and not path.startswith(temp_prefix)
+            is_returned = not returned_paths.isdisjoint(path_and_parents(path))
+            if is_saved_by_user or is_returned or self._is_user_data(write.name):
+                self._add_unopened_file(FileInput(write.name))
 
-        No system tells who has changed a file. If nothing suggests that the run has, somebody has
-        edited an input, and the result is not stored. The file counts in either case.
-        """
-        texts = self._names.written
-        words = chain(self._names.words, (text.lstrip()[:5].upper().strip() for text in texts))
-        return bool(self._watch.commands) or "w" in texts or any(map(_WRITER().fullmatch, words))
-
-    @cached_property
-    def _filled_by_libraries(self) -> set[str]:
-        written = self._written.items()
-        return {os_path.dirname(path) for path, seen in written if seen.writer is Reader.LIBRARY}
-
-    @cached_property
-    def _written_directories(self) -> set[str]:
-        own = (*self._written, *self._watch.made)
-        return {above for path in own for above in upwards(os_path.dirname(path))}
-
-    def _is_log(self, path: str) -> bool:
-        """Return whether the run has appended to a file, or the process has it open for writing.
-
-        Only the first call is seen to open a log. A table may be read while it is still open.
-        """
-        if path in self._written:
-            return path in self._watch.appended
-        status = None if path.endswith((".csv", ".tsv", ".jsonl")) else files.status_of(path)
-        return status is not None and (status.st_dev, status.st_ino) in self._open_for_writing
-
-    @cached_property
-    def _open_for_writing(self) -> set[tuple[int, int]]:
-        return open_for_writing()
-
-    # --- the exception: the run has picked some files of a kind ---------------------------------
-
-    @cached_property
-    def _opened(self) -> list[str]:
-        """The names of the files that Python has read, or that the key covers."""
-        names = (read.name for read in self._read.values() if read.status)
-        return list(filter(os_path.isfile, chain(names, self._keyed.values())))
-
-    @cached_property
-    def _opened_picks(self) -> list[str]:
-        """The opened files, except those that may be mere samples of what others have read."""
-        if self._watch.has_workers:
-            return list(filter(self._names.has_argument_in, self._opened))
-        return [name for name in self._opened if self._watch.absolute(name) not in self._samples]
-
-    @cached_property
-    def _samples(self) -> set[str]:
-        """The first file of each listing, if the run has opened no other, as for a header."""
-        found = set[str]()
-        for listing, (names, _) in self._listed.items():
-            paths = list(map(self._watch.absolute, listing.joined(names[:1])))
-            is_opened = not self._opened_or_above.isdisjoint(paths)
-            if is_opened and len(self._used_among(listing.joined(names))) == 1:
-                found.update(filterfalse(self._names.has_argument_in, paths))
-        return set() if "0" in self._names.given else found  # an index has chosen the first
-
-    def _has_unpicked_kind(self, names: Sequence[str]) -> bool:
-        """Return False if Python has opened a file of each of these kinds in their folder."""
-        above = (set(upwards(os_path.dirname(self._watch.absolute(name)))) for name in names)
-        shared = max(set.intersection(*above), default="/")
-        picked = self._picked_kinds.get(self._real[shared], {})
-        opened = {kind for kind, picks in picked.items() if self.path_of(picks[0]) in self._read}
-        return not (opened and opened.issuperset(map(kind_of, filter(os_path.isfile, names))))
-
-    def _chosen(self, names: Iterable[str]) -> list[str]:
-        """Leave out fixed names such as ``labels.csv``, which say nothing about other files."""
-        return list(filterfalse(self._names.is_fixed, names))
-
-    @cached_property
-    def _picked_kinds(self) -> dict[str, dict[str, list[str]]]:
-        """The files that the run has picked, by a folder's path and by kind; opened ones first."""
-        found: dict[str, dict[str, list[str]]] = {}
-        written = (seen.name for seen in self._written.values())
-        opened = set(filter(self._names.is_choice, self._opened_picks))
-        for name in (*self._opened_picks, *self.named, *written):
-            steps = upwards(self._watch.absolute(name))
-            # ``out/run7/model.pt`` is a fixed name in ``run7``, but a choice in ``out``.
-            chosen = steps if name in opened else dropwhile(self._names.is_fixed, steps)
-            for step in chosen:
-                kinds = found.setdefault(self._real[os_path.dirname(step)], {})
-                kinds.setdefault(kind_of(name), []).append(name)
-        return found
-
-    def _is_picked_output(self, name: str) -> bool:
-        """Return whether a file in a folder is the program's log, or was written for this call."""
-        path = self.path_of(name)
-        return self._is_log(path) or (self._is_output(path) and self._names.has_argument_in(name))
-
-    def _picked_by(self, template: Listing) -> list[str]:
-        """Return the matches of an f-string that the run has picked, or has picked files from."""
-        used = (*self._opened_picks, *(seen.name for seen in self._written.values()))
-        if picked := self._chosen(template.matches_among(used)):
-            return picked
-        named = self._chosen(template.matches_among((*self.named, *self._names.places[1:])))
-        beyond = islice(template.scan(), named_files.MAX_GUESSED, None)
-        return named if named and any(beyond) else []
-
-    def _unless_picked(self, listing: Listing, names: Sequence[str]) -> list[str]:
-        """Return the listed names that were picked, and all of each kind of which none was."""
-        used = self._used_among(names)
-        picks = (name for name in used if self._watch.absolute(name) not in self._samples)
-        # A run may look at the first file itself, and have its workers read them all.
-        has_helpers = self._watch.has_workers or self._watch.commands
-        kinds = set() if has_helpers else set(map(kind_of, self._chosen(picks)))
-        if listing.pattern.endswith("*") and not is_specific(listing.directory):
-            kinds |= _SOURCES
-        return [name for name in names if name in used or kind_of(name) not in kinds]
-
-    def _used_among(self, names: Iterable[str]) -> set[str]:
-        return {name for name in names if self._watch.absolute(name) in self._opened_or_above}
-
-    @cached_property
-    def _opened_or_above(self) -> set[str]:
-        return {above for name in self._opened for above in upwards(self._watch.absolute(name))}
+        for name in returned_names:
+            if self.changes.is_output(self._path_of(name)):
+                self._add_unopened_file(FileInput(name))
 
     # --- for all rules --------------------------------------------------------------------------
 
-    def _add(self, file: File) -> bool:
-        """Add a file that Python has not read. Return whether it is a new input, and no output."""
-        path = self.path_of(file.name)
-        if path in self.files or path in self._read or not os_path.isfile(path):
-            return False
-        if not self._counts(path) or self._is_log(path):
-            return False
-        is_output = self._is_output(path)
-        self.files[path] = file._replace(kind=Kind.OUTPUT) if is_output else file
-        return not is_output
+    def _add_unopened_file(self, file: FileInput) -> bool:
+        """Add an existing file that Python has not read, as either an input or an output.
 
-    def _add_group(self, group: Listing | None, names: Sequence[str]) -> None:
-        size_bytes = sum(status.st_size for status in map(files.status_of, names) if status)
-        kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.SIZE_AND_TIME
+        Return True if it was added as an input, and False if it is an output or was skipped.
+        """
+        path = self._path_of(file.name)
+        if path in self.files or path in self.changes.read or not os_path.isfile(path):
+            return False
+        if not self._may_be_input(path) or self.changes.is_log(path):
+            return False
+
+        if self.changes.is_output(path):
+            self.files[path] = file._replace(kind=Kind.OUTPUT)
+            return False
+
+        self.files[path] = file
+        return True
+
+    def _add_group(self, names: Sequence[str], group: Listing | None = None) -> None:
+        """Add files that native code may have read, along with their companion files.
+
+        If they are too large to hash, only their sizes and modification times will be checked.
+        """
+        if not names:
+            return
+
+        statuses = [files.status_of(name) for name in names]
+        total_bytes = sum(status.st_size for status in statuses if status)
+        kind = Kind.FILE if total_bytes <= MAX_HASHED_BYTES else Kind.SIZE_AND_TIME
+
         for name in names:
-            if self._add(file := File(name, kind, group=group)):
-                for side in files.companion_files(name):
-                    self._add(file._replace(name=side))
+            is_new_input = self._add_unopened_file(FileInput(name, kind, group=group))
+            if is_new_input:
+                for companion in files.companion_files(name):
+                    self._add_unopened_file(FileInput(companion, kind, group=group))
 
-    def _add_side_files(self, file: File) -> None:
-        for side in files.companion_files(file.name):
-            status = files.status_of(side)
-            also = file.also if status and status.st_size else (ABSENT, EMPTY)  # as good as none
-            self.files.setdefault(self.path_of(side), File(side, also=also))
+    def _add_companions(self, file: FileInput) -> None:
+        """Add the files that may be read along with this one, such as a database's log."""
+        for name in files.companion_files(file.name):
+            status = files.status_of(name)
+            if status and status.st_size:
+                companion = FileInput(name, other_valid_states=file.other_valid_states)
+            else:
+                # An empty log means the same as a missing one.
+                companion = FileInput(name, other_valid_states=(ABSENT, EMPTY))
+            self.files.setdefault(self._path_of(name), companion)
 
-    def _counts(self, path: str) -> bool:
-        """Return False for a path that is in the key, is untracked, or is the kernel's."""
-        is_left_out = path in self._keyed or files.is_kernel_path(f"{path}/")
-        return not (is_left_out or self._watch.leaves_out(path))
+    def _may_be_input(self, path: str) -> bool:
+        """Return False for a path that is in the key, belongs to the kernel, or is excluded."""
+        if path in self._files_in_key or files.is_kernel_path(f"{path}/"):
+            return False
+        return not self._watch.exclusions.excludes_path(path)
 
-    def _is_users(self, name: str, reader: Reader) -> bool:
-        return reader is Reader.USER or self._names.covers(self._watch.absolute(name))
+    def _is_requested_by_user(self, name: str, caller: Caller) -> bool:
+        """Return whether the user's code accessed a file itself, or named it for a library."""
+        if caller is Caller.USER:
+            return True
+        return self._strings.mentions_file_or_parent(self._watch.absolute(name))
 
-    def _is_at_hand(self, name: str) -> bool:
-        """Return whether a file that a library has used is named, or is data in the project."""
+    def _is_user_data(self, name: str) -> bool:
+        """Return whether a file that a library used is named by the call, or is project data."""
         path = self._watch.absolute(name)
         if files.is_code(path):
             return False
-        return self._names.covers(path) or (self._is_near(path) and not self._is_software(path))
+        if self._strings.mentions_file_or_parent(path):
+            return True
+        return self._is_in_project(path) and not self._is_software(path)
 
-    def _is_near(self, path: str) -> bool:
-        return path.startswith((f"{self._watch.directory}/", self._project or "\0"))
+    def _is_in_project(self, path: str) -> bool:
+        """Return whether a path lies below the working directory or the checkout."""
+        if path.startswith(f"{self._watch.directory}/"):
+            return True
+        return bool(self._project) and path.startswith(self._project)
 
     def _is_software(self, path: str) -> bool:
-        return files.is_of_system(path) or files.is_of_libraries(path, self._watch.directory)
-
-    def is_made(self, path: str) -> bool:
-        """Return whether a path is or lies in a directory that the run has created."""
-        return bool(self._watch.made) and not self._watch.made.isdisjoint(upwards(path))
-
-    @cached_property
-    def _moved(self) -> set[str]:
-        """The files that have come to or gone from a `Path` argument during the run."""
-        return {self._real[name] for folder in self._watch.snapshots for name in folder.changes()}
-
-    def has_changed(self, path: str) -> bool:
-        """Return whether a file has changed since the run has opened it, or else has begun."""
-        now = files.status_of(path)
-        if (read := self._read.get(path)) is not None:
-            return (read.status and stamp_of(read.status)) != (now and stamp_of(now))
-        if path in self._moved or now is None or not now.st_size:
-            return path in self._moved
-        return self._watch.began_ns < files.changed_at_ns(path, now) <= time.time_ns()
-
-
-def _is_of_files(template: Listing, matches: Sequence[str]) -> bool:
-    """Return whether an f-string is a file's name, and not just a message with a period."""
-    return bool(matches) or has_usual_name(template.pattern.replace("*", ""))
+        return files.is_system_path(path) or files.is_library_path(path, self._watch.directory)

@@ -28,38 +28,48 @@ from tiercluster.platforms.portable import system
 
 from .depends_on import UncheckableInput
 from .environment import dotenv_digest, is_dotenv
-from .file_hashes import hashes
+from .file_hashes import hash_files
 
 MAX_FILES: Final = 100_000  # entries in one directory tree
 MAX_DOTENV_BYTES: Final = 2**20
+
 # States of a path that are used in place of the hash of its contents.
 DIRECTORY: Final = b"directory"
 ABSENT: Final = b""
 EMPTY: Final = blake3().digest(DIGEST_BYTES)
+
 EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
-_NO_DATA = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
+# Directory entries that tools create, and that never hold the user's data.
+_TOOL_ENTRY = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
 # Data disks that are mounted below system directories.
-_MOUNTS = ("/run/media/", "/System/Volumes/")
-_SOFTWARE = tuple(
+_DATA_MOUNTS = ("/run/media/", "/System/Volumes/")
+_INSTALLATION_FOLDERS = tuple(
     f"{prefix}/{folder}/"
     for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
     for folder in ("bin", "sbin", "lib", "lib64", "share", "etc", "ssl")
 )
-_CODE = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/|/__pycache__/")
-_LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
+_CODE_PATH = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/|/__pycache__/")
+# The latest commits of SQLite and DuckDB are only in these files.
+_WRITE_AHEAD_LOGS = ("-wal", ".wal")
 # Formats that have no companion files.
-_SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
+_STANDALONE_SUFFIXES = (
+    *(".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet"),
+    *(".png", ".jpg", ".wav"),
+)
 # The files that make up one data set with the file of this suffix.
-_COMPANIONS = {
+_COMPANION_SUFFIXES = {
     ".shp": (".dbf", ".shx", ".prj", ".cpg"),
     ".tif": (".tfw", ".tif.aux.xml"),
     ".onnx": (".onnx.data", ".onnx_data"),
 }
 
 
+# --- states ---------------------------------------------------------------------------------------
+
+
 def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
-    """Return the hash of a file, or of each file below a directory, by path.
+    """Return the hash of a file and its companions, or of each file below a directory, by path.
 
     Args:
         path: The file or directory. If nothing is there, the result is empty.
@@ -69,56 +79,76 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
-    found: dict[str, bytes] = {}
-    regular: dict[str, os.stat_result] = {}
-    waiting = [path]
-    entered = set[tuple[int, int]]()
-    waiting += [
-        side for side in companion_files(path) if (held := status_of(side)) and held.st_size
-    ]
-    while waiting:
-        current = waiting.pop()
+    other_states: dict[str, bytes] = {}
+    regular_files: dict[str, os.stat_result] = {}
+    visited_inodes = set[tuple[int, int]]()
+    pending = [path, *_nonempty_companions(path)]
+
+    while pending:
+        current = pending.pop()
         try:
             status = system.stat(current)
             if stat.S_ISREG(status.st_mode):
-                regular[current] = status
+                regular_files[current] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
-                found[current] = DIRECTORY
-                if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
-                    entered.add((status.st_dev, status.st_ino))
-                    names = (name for name in os.listdir(current) if not _NO_DATA.fullmatch(name))
-                    waiting += [os_path.join(current, name) for name in sorted(names)]
+                other_states[current] = DIRECTORY
+                inode = (status.st_dev, status.st_ino)
+                if inode not in visited_inodes:  # Symbolic links can form a loop.
+                    visited_inodes.add(inode)
+                    pending += _list_data_entries(current)
         except (FileNotFoundError, NotADirectoryError, ValueError):
             continue
         except OSError as error:
-            found[current] = b"error %d" % (error.errno or 0)
+            other_states[current] = b"error %d" % (error.errno or 0)
         else:
             if current == path and _is_stream(status):
                 raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
-        if len(found) + len(regular) + len(waiting) > MAX_FILES:
+
+        if len(other_states) + len(regular_files) + len(pending) > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files; give depends_on= "
                 "a file that changes with them"
             )
-    return found | hashes(regular)
+
+    return other_states | hash_files(regular_files)
+
+
+def _nonempty_companions(path: str) -> Iterator[str]:
+    for companion in companion_files(path):
+        status = status_of(companion)
+        if status and status.st_size:
+            yield companion
+
+
+def _list_data_entries(directory: str) -> list[str]:
+    """Return the sorted paths in a directory, without entries such as ``__pycache__``."""
+    names = sorted(os.listdir(directory))
+    return [os_path.join(directory, name) for name in names if not _TOOL_ENTRY.fullmatch(name)]
 
 
 def _is_stream(status: os.stat_result) -> bool:
-    """Whether this is a pipe or a device, as ``/dev/stdin`` may be. ``/dev/null`` has no input."""
+    """Return whether a file is a pipe or a device other than ``/dev/null``."""
     if stat.S_ISCHR(status.st_mode):
         return not is_null_device(status)
     return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
 def companion_files(path: str) -> list[str]:
-    """Return the companions that may be read with a file, such as a database's write-ahead log."""
+    """Return the files that a library may read along with this one, whether or not they exist.
+
+    A shapefile, for example, comes with a ``.dbf`` file. A file of an unknown format may be a
+    database, which has a write-ahead log.
+    """
     stem, suffix = os_path.splitext(path)
-    if suffix in _COMPANIONS:
-        return [stem + ending for ending in _COMPANIONS[suffix]]
-    return [] if suffix in _SINGLE else [path + ending for ending in _LOGS]
+    if suffix in _COMPANION_SUFFIXES:
+        return [stem + ending for ending in _COMPANION_SUFFIXES[suffix]]
+    if suffix in _STANDALONE_SUFFIXES:
+        return []
+    return [path + ending for ending in _WRITE_AHEAD_LOGS]
 
 
 def status_of(path: str) -> os.stat_result | None:
+    """Return the result of `os.stat`, or None if it fails."""
     try:
         return system.stat(path)
     except (OSError, ValueError):
@@ -126,25 +156,29 @@ def status_of(path: str) -> os.stat_result | None:
 
 
 def read_states(paths: Iterable[str]) -> dict[str, bytes]:
-    """Return the hash of the file at each path, or `DIRECTORY` or `ABSENT`.
+    """Return the hash of the file at each path, or else `DIRECTORY` or `ABSENT`.
 
     Raises:
         UncheckableInput: A file cannot be hashed.
     """
-    found: dict[str, bytes] = {}
-    regular: dict[str, os.stat_result] = {}
+    states: dict[str, bytes] = {}
+    files_to_hash: dict[str, os.stat_result] = {}
     for path in paths:
-        found[path] = ABSENT
-        if (status := status_of(path)) is None:
+        states[path] = ABSENT
+        status = status_of(path)
+        if status is None:
             continue
+
         if not stat.S_ISREG(status.st_mode):
-            found[path] = DIRECTORY
+            states[path] = DIRECTORY
         elif ".env" in path and is_dotenv(path) and status.st_size <= MAX_DOTENV_BYTES:
+            # The secrets in a ``.env`` file differ between colleagues, and must not be hashed.
             with suppress(OSError), open(path, encoding="latin-1") as file:
-                found[path] = dotenv_digest(file.read())
+                states[path] = dotenv_digest(file.read())
         else:
-            regular[path] = status
-    return found | hashes(regular)
+            files_to_hash[path] = status
+
+    return states | hash_files(files_to_hash)
 
 
 def hash_size_and_time(path: str) -> bytes:
@@ -153,103 +187,12 @@ def hash_size_and_time(path: str) -> bytes:
     return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
 
 
-def presence(path: str) -> bytes:
+def read_presence(path: str) -> bytes:
     """Return a state that tells only whether a path is a directory, another file, or `ABSENT`."""
-    if (status := status_of(path)) is None:
+    status = status_of(path)
+    if status is None:
         return ABSENT
     return DIRECTORY if stat.S_ISDIR(status.st_mode) else b"file"
-
-
-class Listing(NamedTuple):
-    """The names in a directory that match a pattern of `glob`."""
-
-    directory: str
-    pattern: str
-
-    @classmethod
-    def from_glob(cls, pattern: str, start: str) -> Listing:
-        """Split a glob that is relative to ``start`` into its fixed directory and the rest."""
-        directory, rest = os_path.split(pattern)
-        while glob.has_magic(directory):
-            directory, last = os_path.split(directory)
-            rest = f"{last}/{rest}"
-        return cls(os_path.normpath(os_path.join(start, directory)), rest)
-
-    def names(self) -> list[str]:
-        """Return the matching names in order: at most `MAX_FILES`, and no hidden ones."""
-        return sorted(islice(self._matches(), MAX_FILES))
-
-    def _matches(self) -> Iterator[str]:
-        with suppress(OSError, ValueError):
-            names = glob.iglob(self.pattern, root_dir=self.directory, recursive=True)
-            for name in map(slashed, names):
-                if not any(map(_NO_DATA.fullmatch, name.split("/"))):
-                    yield name
-
-    def paths(self) -> list[str]:
-        return self.joined(self.names())
-
-    def joined(self, names: Iterable[str]) -> list[str]:
-        return [os_path.normpath(os_path.join(self.directory, name)) for name in names]
-
-    def scan(self) -> Iterator[str]:
-        """Yield the matching paths in any order, and read only as far as the caller takes them."""
-        if "/" in self.pattern:
-            yield from (os_path.join(self.directory, name) for name in self._matches())
-            return
-        with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
-            yield from (slashed(entry.path) for entry in entries if fits(entry.name, self.pattern))
-
-    def matches_among(self, paths: Iterable[str]) -> list[str]:
-        """Return the paths, or the directories above them, that match. ``**`` is read as ``*``."""
-        start = os_path.join(os_path.abspath(self.directory), "")
-        patterns = self.pattern.rstrip("/").split("/")
-        found = set()
-        for path in map(os_path.abspath, paths):
-            names = path.removeprefix(start).split("/")[: len(patterns)]
-            is_deep_enough = path.startswith(start) and len(names) == len(patterns)
-            if is_deep_enough and all(map(fits, names, patterns)):
-                found.add("/".join(names))
-        return self.joined(sorted(found))
-
-
-def fits(name: str, pattern: str) -> bool:
-    """Return whether a glob finds a name, and that name may hold data."""
-    is_hidden = name.startswith(".") and not pattern.startswith(".")
-    return fnmatch(name, pattern) and not is_hidden and not _NO_DATA.fullmatch(name)
-
-
-class RealPaths(dict[str, str]):
-    """The real path of each path that is looked up. Each directory is resolved only once."""
-
-    def __missing__(self, path: str) -> str:
-        directory, name = os_path.split(path)
-        if name in ("", os.curdir, os.pardir) or os_path.islink(path):
-            self[path] = os_path.realpath(path)
-        else:
-            self[path] = os_path.join(self[os_path.join(directory, "")], name)
-        return self[path]
-
-
-def upwards(path: str) -> Iterator[str]:
-    """Yield a path and the directories above it, without the root."""
-    while os_path.basename(path):
-        yield path
-        path = os_path.dirname(path)
-
-
-def is_searchable(directory: str) -> bool:
-    """Return whether a directory tree has at most `MAX_FILES` entries.
-
-    Like `glob`, this follows links, and skips what is hidden.
-    """
-    count = 0
-    for _, directories, names in os.walk(directory, followlinks=True):
-        directories[:] = [name for name in directories if not name.startswith(".")]
-        count += len(directories) + len(names)
-        if count > MAX_FILES:
-            return False
-    return True
 
 
 def changed_at_ns(path: str, status: os.stat_result) -> int:
@@ -258,7 +201,130 @@ def changed_at_ns(path: str, status: os.stat_result) -> int:
     For a database's log, changes of metadata are ignored: under root, SQLite sets the log's owner
     whenever it opens the log, even to read.
     """
-    return status.st_mtime_ns if path.endswith(_LOGS) else status.st_ctime_ns
+    return status.st_mtime_ns if path.endswith(_WRITE_AHEAD_LOGS) else status.st_ctime_ns
+
+
+# --- directory listings ---------------------------------------------------------------------------
+
+
+class Listing(NamedTuple):
+    """A directory, and a `glob` pattern that selects entries in or below it."""
+
+    directory: str
+    pattern: str
+
+    @classmethod
+    def from_glob(cls, pattern: str, start: str) -> Listing:
+        """Split a glob that is relative to ``start`` into its fixed directory and the rest.
+
+        For example, ``data/*/raw.csv`` becomes the directory ``data`` and the pattern
+        ``*/raw.csv``.
+        """
+        directory, remainder = os_path.split(pattern)
+        while glob.has_magic(directory):
+            directory, last_segment = os_path.split(directory)
+            remainder = f"{last_segment}/{remainder}"
+        return cls(os_path.normpath(os_path.join(start, directory)), remainder)
+
+    def names(self) -> list[str]:
+        """Return the matching names in order: at most `MAX_FILES`, and no hidden ones."""
+        return sorted(islice(self._iter_names(), MAX_FILES))
+
+    def _iter_names(self) -> Iterator[str]:
+        with suppress(OSError, ValueError):
+            matches = glob.iglob(self.pattern, root_dir=self.directory, recursive=True)
+            for name in map(slashed, matches):
+                if not any(map(_TOOL_ENTRY.fullmatch, name.split("/"))):
+                    yield name
+
+    def paths(self) -> list[str]:
+        """Return the `names`, each joined to the directory."""
+        return self.paths_of(self.names())
+
+    def paths_of(self, names: Iterable[str]) -> list[str]:
+        """Join each of the names to the directory."""
+        return [os_path.normpath(os_path.join(self.directory, name)) for name in names]
+
+    def iter_paths(self) -> Iterator[str]:
+        """Yield the matching paths in any order, and read only as far as the caller takes them."""
+        if "/" in self.pattern:
+            for name in self._iter_names():
+                yield os_path.join(self.directory, name)
+            return
+
+        # Unlike `glob`, `os.scandir` does not read the whole directory before it yields an entry.
+        with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
+            for entry in entries:
+                if matches_glob(entry.name, self.pattern):
+                    yield slashed(entry.path)
+
+    def has_matches(self) -> bool:
+        return any(self.iter_paths())
+
+    def matches_among(self, paths: Iterable[str]) -> list[str]:
+        """Return the given paths that match the pattern, or their parent directories that do.
+
+        For the pattern ``run_*``, the path ``run_7/model.pt`` gives ``run_7``. ``**`` is treated
+        like ``*``.
+        """
+        prefix = os_path.join(os_path.abspath(self.directory), "")
+        segment_patterns = self.pattern.rstrip("/").split("/")
+        depth = len(segment_patterns)
+
+        matching_names = set()
+        for path in map(os_path.abspath, paths):
+            segments = path.removeprefix(prefix).split("/")[:depth]
+            if not path.startswith(prefix) or len(segments) < depth:
+                continue
+            if all(map(matches_glob, segments, segment_patterns)):
+                matching_names.add("/".join(segments))
+        return self.paths_of(sorted(matching_names))
+
+
+def matches_glob(name: str, pattern: str) -> bool:
+    """Return whether `glob` would find a name, and it is not an entry such as ``__pycache__``."""
+    is_hidden = name.startswith(".") and not pattern.startswith(".")
+    return fnmatch(name, pattern) and not is_hidden and not _TOOL_ENTRY.fullmatch(name)
+
+
+def is_searchable(directory: str) -> bool:
+    """Return whether a directory tree is small enough to search, with at most `MAX_FILES` entries.
+
+    Like `glob`, this follows links, and skips hidden directories.
+    """
+    entry_count = 0
+    for _, subdirectories, file_names in os.walk(directory, followlinks=True):
+        subdirectories[:] = [name for name in subdirectories if not name.startswith(".")]
+        entry_count += len(subdirectories) + len(file_names)
+        if entry_count > MAX_FILES:
+            return False
+    return True
+
+
+# --- paths ----------------------------------------------------------------------------------------
+
+
+class RealPaths(dict[str, str]):
+    """Maps each path that is looked up to its real path. Each directory is resolved only once."""
+
+    def __missing__(self, path: str) -> str:
+        directory, name = os_path.split(path)
+        if name in ("", os.curdir, os.pardir) or os_path.islink(path):
+            real_path = os_path.realpath(path)
+        else:
+            # With a final slash, the directory takes the branch above, and is then remembered.
+            real_directory = self[os_path.join(directory, "")]
+            real_path = os_path.join(real_directory, name)
+
+        self[path] = real_path
+        return real_path
+
+
+def path_and_parents(path: str) -> Iterator[str]:
+    """Yield a path and the directories above it, without the root."""
+    while os_path.basename(path):
+        yield path
+        path = os_path.dirname(path)
 
 
 def working_directory() -> str:
@@ -270,33 +336,40 @@ def working_directory() -> str:
 
 
 def is_kernel_path(path: str) -> bool:
+    """Return whether an absolute path is in a virtual file system such as /proc or /dev."""
     return path.startswith(DEVICE_FOLDERS) and not path.startswith("/dev/shm/")
 
 
-def is_of_system(path: str) -> bool:
-    """Whether this absolute path belongs to the machine or its software."""
-    if path.startswith(_MOUNTS) or is_in_adopted_package(path):
+def is_system_path(path: str) -> bool:
+    """Return whether an absolute path belongs to the operating system or to installed software."""
+    if path.startswith(_DATA_MOUNTS) or is_in_adopted_package(path):
         return False
-    return is_kernel_path(path) or path.startswith(SOFTWARE_FOLDERS + _SOFTWARE)
+    return is_kernel_path(path) or path.startswith(SOFTWARE_FOLDERS + _INSTALLATION_FOLDERS)
 
 
-def holds_software(start: str) -> bool:
-    """Return whether a directory, with its final slash, is or holds one such as /etc."""
-    return any(folder.startswith(start) for folder in (*SOFTWARE_FOLDERS, "/usr/lib/", "/var/"))
+def contains_system_folder(directory: str) -> bool:
+    """Return whether a directory, with its final slash, is or contains one such as /etc."""
+    system_folders = (*SOFTWARE_FOLDERS, "/usr/lib/", "/var/")
+    return any(folder.startswith(directory) for folder in system_folders)
 
 
 def is_code(path: str) -> bool:
-    return bool(_CODE.search(path))
+    """Return whether a path holds code, or the metadata of a package or repository."""
+    return bool(_CODE_PATH.search(path))
 
 
-def is_of_libraries(path: str, directory: str) -> bool:
-    """Return whether a path is where libraries keep their code, settings and downloads.
+def is_library_path(path: str, working_directory: str) -> bool:
+    """Return whether an absolute path is where libraries keep their code, settings and downloads.
 
-    Args:
-        path: An absolute path.
-        directory: The working directory, which is the user's even if it lies in such a place.
+    Besides code, that is everything in the user's hidden directories, such as ``~/.cache``.
     """
-    hidden = os_path.expanduser("~/.")
-    is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
-    is_users = is_at_work or is_in_adopted_package(path)
-    return (path.startswith(hidden) and not is_users) or is_code(path)
+    if is_code(path):
+        return True
+
+    hidden_prefix = os_path.expanduser("~/.")
+    if not path.startswith(hidden_prefix) or is_in_adopted_package(path):
+        return False
+
+    # The user's own project may lie in a hidden directory, too.
+    is_project_hidden = working_directory.startswith(hidden_prefix)
+    return not (is_project_hidden and path.startswith(f"{working_directory}/"))

@@ -1,7 +1,7 @@
-"""Finds the data files below a folder that a call names, by their kind.
+"""Finds the data files below a folder, and groups them by file type.
 
-A file's *kind* is its suffix, as in ``*.csv``. Each directory is read only once while it is
-unchanged, so a call that picks one file of many thousands does not pay for the others.
+A *file type* is a glob for a suffix, such as ``*.csv``. Each directory is read only once while it
+is unchanged, so a call that uses one file of many thousands does not pay for the others.
 """
 
 from __future__ import annotations
@@ -22,144 +22,202 @@ from . import files
 
 MAX_REMEMBERED: Final = 4 * files.MAX_FILES  # entries of all directories together
 MAX_TRIED: Final = 32  # names that are quicker to try than to find among the entries
+NO_SUFFIX: Final = "*"  # the file type of names without a suffix
 
-_SUFFIX = re.compile(r"\.\d?[A-Za-z][A-Za-z\d]*$")  # the end of ``part.17`` is none
-_OF_TOOLS = ("CACHEDIR.TAG", "pyvenv.cfg", "conda-meta")  # these mark a cache or an environment
+_SUFFIX = re.compile(r"\.\d?[A-Za-z][A-Za-z\d]*$")  # A number, as in ``part.17``, is not a suffix.
+# A directory that has one of these entries is a cache or a virtual environment.
+_TOOL_MARKERS = ("CACHEDIR.TAG", "pyvenv.cfg", "conda-meta")
 
 
-def kind_of(path: str) -> str:
+def file_type_of(path: str) -> str:
+    """Return a glob for the suffix of a path, such as ``*.csv``, or else `NO_SUFFIX`."""
     suffix = _SUFFIX.search(path)
-    return f"*{suffix[0]}" if suffix else "*"
+    return f"*{suffix[0]}" if suffix else NO_SUFFIX
+
+
+class FileShape(NamedTuple):
+    """Describes files by their depth below a folder, and by a glob for their base names."""
+
+    depth: int
+    pattern: str
 
 
 class _Entries(NamedTuple):
     """The names in one directory. ``size`` counts them, and the directory itself."""
 
     size: int
-    directories: list[str]
-    by_kind: dict[str, list[str]]
-    lowered: frozenset[str]
+    subdirectories: list[str]
+    files_by_type: dict[str, list[str]]
+    lowercase_names: frozenset[str]
 
 
-class _Directories:
+class _DirectoryCache:
     """Remembers the entries of directories. When it is full, it forgets them all."""
 
     def __init__(self) -> None:
-        self._known: dict[Stamp, _Entries] = {}
+        self._entries: dict[Stamp, _Entries] = {}
         self._size = 0
 
-    def entries(self, directory: str, status: os.stat_result) -> _Entries:
-        if known := self._known.get(stamp_of(status)):
-            return known
-        if not (is_settled(status) and _tells_changes(status)):
-            return _read(directory)
+    def get_entries(self, directory: str, status: os.stat_result) -> _Entries:
+        """Return a directory's entries, and read it only if its status has changed."""
+        stamp = stamp_of(status)
+        cached = self._entries.get(stamp)
+        if cached:
+            return cached
+
+        # A directory that has only just changed could change again without getting a new timestamp.
+        if not (is_settled(status) and _has_reliable_timestamp(status)):
+            return _read_entries(directory)
+
         if self._size >= MAX_REMEMBERED:
-            self._known = {}
+            self._entries = {}
             self._size = 0
-        found = self._known[stamp_of(status)] = _read(directory)
-        self._size += found.size
-        return found
+        entries = _read_entries(directory)
+        self._entries[stamp] = entries
+        self._size += entries.size
+        return entries
 
 
-def _tells_changes(status: os.stat_result) -> bool:
-    """Return False for FAT and mounted buckets, where a new file may not touch its directory."""
+def _has_reliable_timestamp(status: os.stat_result) -> bool:
+    """Return False for FAT and mounted buckets, where a new file may not touch its directory.
+
+    Their directories have no size, or a timestamp that is rounded to 10 milliseconds or more.
+    """
     return bool(status.st_size and status.st_mtime_ns % 10**7)
 
 
-def _read(directory: str) -> _Entries:
+def _read_entries(directory: str) -> _Entries:
+    """List a directory. Caches, virtual environments and unreadable directories appear empty."""
     entries: list[os.DirEntry[str]] = []
     with suppress(OSError), os.scandir(directory) as scan:
         entries += islice(scan, files.MAX_FILES)
-    if any(entry.name in _OF_TOOLS for entry in entries):
+    if any(entry.name in _TOOL_MARKERS for entry in entries):
         entries = []
-    found = _Entries(len(entries) + 1, [], {}, frozenset(entry.name.lower() for entry in entries))
+
+    subdirectories = []
+    files_by_type: dict[str, list[str]] = {}
     for entry in entries:
-        if files.fits(entry.name, "*"):
-            with suppress(OSError):  # a link may lead to itself
-                if entry.is_dir():
-                    found.directories.append(entry.name)
-                else:
-                    found.by_kind.setdefault(kind_of(entry.name), []).append(entry.name)
-    return found
+        if not files.matches_glob(entry.name, "*"):
+            continue  # It is hidden, or belongs to a tool.
+        with suppress(OSError):  # A symbolic link may point to itself.
+            if entry.is_dir():
+                subdirectories.append(entry.name)
+            else:
+                files_by_type.setdefault(file_type_of(entry.name), []).append(entry.name)
+
+    return _Entries(
+        size=len(entries) + 1,
+        subdirectories=subdirectories,
+        files_by_type=files_by_type,
+        lowercase_names=frozenset(entry.name.lower() for entry in entries),
+    )
 
 
-_directories = _Directories()
+_directory_cache = _DirectoryCache()
 
 
-def candidates(directory: str, names: Collection[str]) -> Collection[str]:
-    """Leave out names that are surely not in a directory, which is quicker than trying each."""
-    if len(names) <= MAX_TRIED or not (status := files.status_of(directory or os.curdir)):
+def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[str]:
+    """Drop the names that are certainly not in a directory, which is quicker than trying each."""
+    if len(names) <= MAX_TRIED:
         return names
-    known = _directories.entries(directory or os.curdir, status).lowered
-    if not 0 < len(known) < files.MAX_FILES:
+    directory = directory or os.curdir
+    status = files.status_of(directory)
+    if status is None:
         return names
-    # File systems differ in which other letters they take to be equal.
-    return [name for name in names if "/" in name or not name.isascii() or name.lower() in known]
 
+    existing = _directory_cache.get_entries(directory, status).lowercase_names
+    is_listing_complete = 0 < len(existing) < files.MAX_FILES
+    if not is_listing_complete:
+        return names
 
-def _without(names: list[str], depth: int, shapes: Collection[tuple[int, str]]) -> set[str]:
-    matches = (fnmatch.filter(names, shape) for at, shape in shapes if at == depth)
-    return set(names).difference(*matches)
+    # Names that are not ASCII are kept, because file systems compare them in different ways.
+    return [name for name in names if "/" in name or not name.isascii() or name.lower() in existing]
 
 
 class Folder:
     """The files below a directory, without hidden ones, caches and virtual environments.
 
-    Args:
-        name: The directory's path.
-        leaves_out: Tells whether an absolute path is untracked.
-
     Attributes:
         is_too_large: There are more than `files.MAX_FILES` entries, and not all were found.
     """
 
-    def __init__(self, name: str, leaves_out: Callable[[str], object]) -> None:
-        self._start = os_path.join(os_path.abspath(name), "")
-        self._leaves_out = leaves_out
-        self._below: dict[str, _Entries] = {}
-        entered = set[tuple[int, int]]()  # links can form a loop
-        waiting = [""]
-        size = 0
-        while waiting and size <= files.MAX_FILES:
-            inner = waiting.pop()
-            status = files.status_of(path := os_path.normpath(self._start + inner))
-            if status and (status.st_dev, status.st_ino) not in entered and not leaves_out(path):
-                entered.add((status.st_dev, status.st_ino))
-                entries = self._below[inner] = _directories.entries(path, status)
-                waiting += (f"{inner}{name}/" for name in sorted(entries.directories))
-                size += entries.size
-        self.is_too_large = size > files.MAX_FILES
-
-    def kinds(self) -> set[str]:
-        return {kind for entries in self._below.values() for kind in entries.by_kind}
-
-    def names(self, kind: str, but: Collection[tuple[int, str]] = ()) -> list[str]:
-        """Return the relative paths of the files of one kind, in order.
+    def __init__(self, name: str, is_excluded: Callable[[str], object]) -> None:
+        """List a directory and all of its subdirectories.
 
         Args:
-            kind: The kind.
-            but: The files to leave out, as a depth below the folder and a glob for the base name.
+            name: The directory's path.
+            is_excluded: Returns a true value for each absolute path that is to be skipped.
         """
-        return sorted(
-            inner + name
-            for inner, entries in self._below.items()
-            for name in _without(entries.by_kind.get(kind, []), inner.count("/"), but)
-            if not self._leaves_out(self._start + inner + name)
-        )
+        self._root = os_path.join(os_path.abspath(name), "")
+        self._is_excluded = is_excluded
+        self._directories: dict[str, _Entries] = {}  # by relative path, such as "" or "a/b/"
 
-    def changes(self) -> set[str]:
-        """Return the absolute names of the files that have come or gone since this was made."""
-        now = Folder(self._start, self._leaves_out)
-        if self.is_too_large or now._below == self._below:
+        visited_inodes = set[tuple[int, int]]()  # Symbolic links can form a loop.
+        pending = [""]
+        entry_count = 0
+        while pending and entry_count <= files.MAX_FILES:
+            relative_path = pending.pop()
+            path = os_path.normpath(self._root + relative_path)
+            status = files.status_of(path)
+            if status is None:
+                continue
+            inode = (status.st_dev, status.st_ino)
+            if inode in visited_inodes or is_excluded(path):
+                continue
+
+            visited_inodes.add(inode)
+            entries = _directory_cache.get_entries(path, status)
+            self._directories[relative_path] = entries
+            pending += [f"{relative_path}{child}/" for child in sorted(entries.subdirectories)]
+            entry_count += entries.size
+
+        self.is_too_large = entry_count > files.MAX_FILES
+
+    def file_types(self) -> set[str]:
+        """Return the types of all files in and below the folder, such as ``*.csv``."""
+        directories = self._directories.values()
+        return {file_type for entries in directories for file_type in entries.files_by_type}
+
+    def names(self, file_type: str, without: Collection[FileShape] = ()) -> list[str]:
+        """Return the sorted relative paths of the files of one type, such as ``*.csv``.
+
+        Files that have one of the shapes in ``without`` are skipped.
+        """
+        relative_paths = []
+        for directory, entries in self._directories.items():
+            base_names = set(entries.files_by_type.get(file_type, ()))
+            for shape in without:
+                if shape.depth == directory.count("/"):
+                    base_names.difference_update(fnmatch.filter(base_names, shape.pattern))
+
+            for base_name in base_names:
+                if not self._is_excluded(self._root + directory + base_name):
+                    relative_paths.append(directory + base_name)
+        return sorted(relative_paths)
+
+    def find_added_or_removed(self) -> set[str]:
+        """List the folder again, and return the absolute paths of the files that came or went."""
+        current = Folder(self._root, self._is_excluded)
+        if self.is_too_large or current._directories == self._directories:
             return set()
-        return self._paths() ^ now._paths()
+        return self._absolute_paths() ^ current._absolute_paths()
 
-    def _paths(self) -> set[str]:
-        return {self._start + name for kind in self.kinds() for name in self.names(kind)}
+    def _absolute_paths(self) -> set[str]:
+        file_types = self.file_types()
+        return {self._root + name for file_type in file_types for name in self.names(file_type)}
 
-    def state(self, kinds: Collection[str]) -> bytes | None:
-        """Hash the names of the files of these kinds, or else of all. None if too many."""
-        if self.is_too_large or not os_path.isdir(self._start):
-            return None if self.is_too_large else files.ABSENT
-        wanted = self.kinds().intersection(kinds or self.kinds())
-        return digest_of([name for kind in sorted(wanted) for name in self.names(kind)])
+    def hash_names(self, file_types: Collection[str]) -> bytes | None:
+        """Hash the names of the files of these types, or of all files if no type is given.
+
+        Return None if the folder has too many files to list.
+        """
+        if self.is_too_large:
+            return None
+        if not os_path.isdir(self._root):
+            return files.ABSENT
+
+        wanted_types = self.file_types()
+        if file_types:
+            wanted_types.intersection_update(file_types)
+        names = [name for file_type in sorted(wanted_types) for name in self.names(file_type)]
+        return digest_of(names)

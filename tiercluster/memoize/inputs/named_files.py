@@ -1,7 +1,9 @@
 """Finds the files and folders that the strings in a call's code, variables and arguments name.
 
-Polars, DuckDB and other processes open files without Python's knowing, but Python has to give them
-the names. A string is a name if something of that name exists, whatever library the code uses.
+Polars, DuckDB and other processes open files without Python's knowledge, but Python has to give
+them the names. A string names a file if such a file exists, whatever library the code uses.
+
+A *template* is an f-string or format string in which ``{}`` stands for each unknown part.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain, filterfalse, islice, product
+from itertools import islice, product
 from pathlib import PurePath
 from types import CodeType
 from typing import Any, Final
@@ -21,33 +23,41 @@ from typing import Any, Final
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER, analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
-from tiercluster.memoize.code.path_uses import never_whole, replacements_in
+from tiercluster.memoize.code.path_uses import (
+    StringLiteral,
+    find_never_used_as_whole_path,
+    replacements_in,
+)
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
-from .files import Listing, fits, holds_software, is_searchable
-from .folders import candidates, kind_of
-from .value_strings import MAX_SEARCHED, held_strings, is_own_record, text_of
+from .files import Listing, contains_system_folder, is_searchable, matches_glob
+from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
+from .value_strings import MAX_SEARCHED, HeldString, held_strings, is_plain_record, text_of
 
-MAX_PLACES: Final = 100  # directories in which each name is sought
-MAX_CLIMB: Final = 4  # directories above and below a path in which a name is sought
+MAX_DIRECTORIES: Final = 100  # in which each name is looked up
+MAX_LEVELS: Final = 4  # of directories above and below a path in which a name is looked up
 # If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
 MAX_GUESSED: Final = 100
 # With these, code gets the absolute path of its working directory.
-OF_DIRECTORY: Final = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
+ABSOLUTE_PATH_FUNCTIONS: Final = frozenset(
+    ("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute")
+)
 
-_OF_PARENT = frozenset(("parent", "parents", "dirname"))
+_PARENT_FUNCTIONS = frozenset(("parent", "parents", "dirname"))
 # With these, code may read an attribute without spelling its name.
 _REFLECTION = frozenset(("vars", "getattr", "__dict__", "asdict", "astuple", "dict", "model_dump"))
 _WORD = lazy_pattern(r"\w[\w-]*")
-# Without a suffix, as in ``f"fold{n}"``, only folders are sought. ``f"{n}ms"`` is too vague.
-_BUILT_WORD = lazy_pattern(r"\w[\w-]{2,}(\{\}[\w-]*)+|\{\}[_-]\w{3,}")
-_DATABASE_URL = lazy_pattern(r"[\w+]+:///([^?]+).*")  # an absolute path has a fourth slash
+# A template without a suffix, like ``f"fold{n}"``, may name a folder. ``f"{n}ms"`` is too vague.
+_FOLDER_TEMPLATE = lazy_pattern(r"\w[\w-]{2,}(\{\}[\w-]*)+|\{\}[_-]\w{3,}")
+_DATABASE_URL = lazy_pattern(r"[\w+]+:///([^?]+).*")  # An absolute path has a fourth slash.
 _SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
-_BASE_NAME = lazy_pattern(r"[\w.-]*\.[A-Za-z]\w*")
-_QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
-_VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
-_FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
+_NAME_OR_ENDING = lazy_pattern(r"[\w.-]*\.[A-Za-z]\w*")  # ``labels.csv``, ``_mask.png``, ``.json``
+_QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # such as a file name in a query
+_UPPER_CASE_WORD = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
+_FORMAT_FIELD = lazy_pattern(
+    rf"\{{(?:{PARAMETER}(?P<parameter>\w+):)?(?P<format>[^{{}}]*)\}}|%\d*[sd]"
+)
 
 
 @dataclass
@@ -56,344 +66,540 @@ class CallStrings:
 
     Attributes:
         codes: The user's code that the call may run.
-        words: The attributes and globals that this code uses.
+        identifiers: The names of the attributes and globals that this code uses.
         libraries: The names that it uses, with libraries under their own names.
-        written: The strings in the code and its variables.
-        own_code: The code of the cached function itself.
-        held: The `held_strings` of the variables.
+        code_strings: The strings in the code and its variables.
+        function_code: The code of the cached function itself.
+        variable_strings: The strings in the variables, each with the name that holds it.
         arguments: The call's arguments, by name.
-        passed: The arguments, the items of a batch, and the environment's values that it has read.
-        reached: The values of the variables.
-        given: The strings in ``passed``.
-        given_paths: The `Path` objects in the arguments.
-        held_paths: The `Path` objects in the variables.
-        packages: The directories that the code gets from ``__file__`` or from a package's name.
+        argument_values: The arguments, the items of a batch, and the values of the environment
+            variables that the run read.
+        variable_values: The values of the variables.
+        argument_strings: The strings in ``argument_values``.
+        argument_paths: The `Path` objects in the arguments.
+        variable_paths: The `Path` objects in the variables.
+        package_directories: The directories that the code gets from ``__file__`` or from a
+            package's name.
+        function_strings: The strings in ``function_code``.
+        all_strings: The ``code_strings`` and the ``argument_strings``.
+        paths: The ``argument_paths``, ``variable_paths`` and ``package_directories``, sorted.
     """
 
     codes: Sequence[CodeType]
-    words: Collection[str]
+    identifiers: Collection[str]
     libraries: Collection[str]
-    written: set[str]
-    own_code: CodeType | None
-    held: Collection[tuple[str, str]]
+    code_strings: set[str]
+    function_code: CodeType | None
+    variable_strings: Collection[HeldString]
     arguments: Mapping[str, Any]
-    passed: Sequence[Any]
-    reached: Sequence[Any]
-    given: set[str]
-    given_paths: Collection[str]
-    held_paths: Collection[str]
-    packages: Collection[str]
+    argument_values: Sequence[Any]
+    variable_values: Sequence[Any]
+    argument_strings: set[str]
+    argument_paths: Collection[str]
+    variable_paths: Collection[str]
+    package_directories: Collection[str]
 
     def __post_init__(self) -> None:
-        self.written = with_quoted(self.written)
-        self.own = with_quoted(analyze(self.own_code).strings if self.own_code else ())
-        # A visitor may have chosen the host.
-        self.given = set(filterfalse(is_remote, with_quoted(self.given)))
-        self.texts = self.written | self.given
-        self.paths = sorted(map(slashed, {*self.given_paths, *self.held_paths, *self.packages}))
+        """Normalize the strings as paths, and add the quoted strings inside them."""
+        self.code_strings = _possible_paths_in(self.code_strings)
+        self.function_strings = set[str]()
+        if self.function_code is not None:
+            self.function_strings = _possible_paths_in(analyze(self.function_code).strings)
+
+        # A website's visitor may have chosen the arguments, so never follow one to another host.
+        argument_strings = _possible_paths_in(self.argument_strings)
+        self.argument_strings = {text for text in argument_strings if not is_remote(text)}
+        self.all_strings = self.code_strings | self.argument_strings
+
+        paths = {*self.argument_paths, *self.variable_paths, *self.package_directories}
+        self.paths = sorted(map(slashed, paths))
 
     # --- what the call names --------------------------------------------------------------------
 
-    def files(self) -> Iterator[str]:
-        """Yield the existing files that are named in full, or after a file in the arguments."""
-        spelled = [name for name in self._spelled_files() if _last(name) not in self._unused]
-        yield from spelled
-        yield from self._named_after([name for name in spelled if _last(name) in self._given_names])
+    def find_files(self) -> list[str]:
+        """Return the existing files that the call names, or can derive from a file argument."""
+        named = [
+            path
+            for path in self._find_files_named_in_full()
+            if _base_name(path) not in self._unread_setting_names
+        ]
+        arguments = [path for path in named if _base_name(path) in self._argument_base_names]
+        return named + self._find_derived_files(arguments)
+
+    def _find_files_named_in_full(self) -> Iterator[str]:
+        """Look up each possible file name in each directory that the call names."""
+        names = set(self._complete_names)
+        # A file name need not have a suffix, so single words are tried as well.
+        for text in (*self._top_level_arguments, *self.code_strings):
+            if _WORD().fullmatch(text):
+                names.add(text)
+
+        for directory in self._search_directories[:MAX_DIRECTORIES]:
+            paths = [_join(directory, name) for name in names_that_may_exist(directory, names)]
+            yield from sorted(filter(os_path.isfile, paths))
+
+        if self._outer_directories:
+            for name in self._complete_names:
+                is_found = any(os_path.isfile(path) for path in self._candidate_paths(name))
+                if not is_found:
+                    yield from filter(os_path.isfile, self._outer_candidate_paths(name))
+
+    def _find_derived_files(self, paths: Sequence[str]) -> list[str]:
+        """Return the existing files whose names the code may derive from these paths.
+
+        From ``images/a.png``, code that has the right strings may get ``images/a.json``,
+        ``images/labels.csv`` or ``masks/a.png``.
+        """
+        if not paths:
+            return []
+
+        derived = set[str]()
+        for text in self.code_strings:
+            if not _NAME_OR_ENDING().fullmatch(text):
+                continue
+            if text.startswith((".", "_", "-")):  # a new ending, as for `with_suffix`
+                derived.update(os_path.splitext(path)[0] + text for path in paths)
+            else:  # a file in the same directory, as for `with_name`
+                derived.update(_join(os_path.dirname(path), text) for path in paths)
+        derived.update(self._apply_replacements(paths))
+
+        derived.difference_update(paths)
+        return sorted(path for path in derived if not is_remote(path) and os_path.isfile(path))
+
+    def _apply_replacements(self, paths: Sequence[str]) -> Iterator[str]:
+        """Yield the results of the code's `str.replace` calls on the paths, singly and chained."""
+        for code in self.codes:
+            replacements = replacements_in(code)
+            if not replacements:
+                continue
+
+            for path in paths:
+                chained = path
+                for old, new in replacements:
+                    yield path.replace(old, new)
+                    chained = chained.replace(old, new)[:MAX_NAME_CHARS]
+                    yield chained
 
     def locate(self, text: str) -> list[str]:
-        """Return the existing files and folders that a text in the form of a path names."""
-        if not may_name_file(text) or is_remote(name := _as_path(text)):
+        """Return the existing files and folders that a string names, if it looks like a path."""
+        if not may_name_file(text):
             return []
+        name = _url_to_path(text)
+        if is_remote(name):
+            return []
+
         if "/" in name and os_path.exists(name):
             return [os_path.normpath(name)]
-        return list(filter(os_path.exists, self._in_places(name)))
+        return [path for path in self._candidate_paths(name) if os_path.exists(path)]
 
-    def _spelled_files(self) -> Iterator[str]:
-        words = filter(_WORD().fullmatch, chain(self._plain_arguments, self.written))
-        names = {*self._whole_names, *words}  # a name need not have a suffix
-        for place in self.places[:MAX_PLACES]:
-            paths = (_inside(place, name) for name in candidates(place, names))
-            yield from sorted(filter(os_path.isfile, paths))
-        if self._outer_places:
-            for name in self._whole_names:
-                if not any(map(os_path.isfile, self._in_places(name))):
-                    yield from filter(os_path.isfile, self._further_out(name))
+    def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
+        """Return the paths at which a file might appear, for each wanted name that has none."""
+        missing = []
+        for name in self._complete_names:
+            if is_wanted(name):
+                paths = self._candidate_paths(name)
+                if not any(os_path.exists(path) for path in paths):
+                    missing += paths
+        return missing
 
-    def _named_after(self, names: Sequence[str]) -> list[str]:
-        """Return the files that code may get from these, as by ``with_suffix`` or ``replace``."""
-        if not names:
-            return []
-        found = set[str]()
-        for ending in filter(_BASE_NAME().fullmatch, self.written):
-            if ending[0] in "._-":
-                found.update(os_path.splitext(name)[0] + ending for name in names)
-            else:
-                found.update(_inside(place, ending) for place in set(map(os_path.dirname, names)))
-        for pairs, name in product(filter(None, map(replacements_in, self.codes)), names):
-            chained = name
-            for old, new in pairs:
-                chained = chained.replace(old, new)[:MAX_NAME_CHARS]
-                found.update((chained, name.replace(old, new)))
-        return sorted(filter(os_path.isfile, filterfalse(is_remote, found.difference(names))))
-
-    def missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
-        """Return the paths at which the wanted names might appear that were found nowhere."""
-        sought = map(self._in_places, filter(is_wanted, self._whole_names))
-        return [path for paths in sought if not any(map(os_path.exists, paths)) for path in paths]
-
-    def folders(self) -> list[str]:
+    def find_folders(self) -> list[str]:
         """Return the directories that are named by themselves, and not as the start of a path."""
-        return [name for name in self._directories if _last(name) not in self._never_whole]
+        return [
+            directory
+            for directory in self._data_directories
+            if _base_name(directory) not in self._names_never_used_whole
+        ]
 
-    def globs(self, commands: Iterable[str]) -> Iterator[tuple[str, list[Listing]]]:
-        """Yield each pattern such as ``data/*.csv``, with its form in each place.
+    def find_globs(self, command_words: Iterable[str]) -> Iterator[tuple[str, list[Listing]]]:
+        """Yield each pattern such as ``data/*.csv``, with a listing for each place it may refer to.
 
         Args:
-            commands: The arguments of the programs that the run has started.
+            command_words: The arguments of the programs that the run started.
         """
-        for text in self._templates:
+        for text in self._code_names:
             if "*" in text and "{}" not in text:
-                yield text, self._listings(text)
-        for text in sorted(filter(glob.has_magic, {*self._whole_names, *commands})):
-            if may_name_file(text):
-                yield text, list(filter(_is_modest_glob, self._listings(text)))
+                yield text, self._listings_for(text)
 
-    def templates(self) -> Iterator[list[Listing]]:
-        """Yield each name with unknown parts, like ``f"{n}.csv"``, as a glob in each place."""
-        for text in self._templates:
+        # These may come from untrusted arguments, so they are checked before they are expanded.
+        for text in sorted({*self._complete_names, *command_words}):
+            if glob.has_magic(text) and may_name_file(text):
+                listings = self._listings_for(text)
+                yield text, [listing for listing in listings if _is_safe_to_expand(listing)]
+
+    def find_templates(self) -> Iterator[list[Listing]]:
+        """Turn each name with unknown parts, like ``f"{n}.csv"``, into a glob in each directory."""
+        for text in self._code_names:
             if "{}" in text:
-                yield self._listings(_as_glob(text))
+                yield self._listings_for(_template_to_glob(text))
 
-    def completions(self, template: Listing) -> Iterator[str]:
-        """Return the files that a template names if one of the call's strings is filled in."""
-        names = (template.pattern.replace("*", text) for text in sorted(self.texts)[:MAX_SEARCHED])
-        return filter(os_path.isfile, (f"{template.directory}/{name}" for name in names))
+    def fill_template(self, template: Listing) -> Iterator[str]:
+        """Yield the existing files that result from putting one of the call's strings in a glob."""
+        for text in sorted(self.all_strings)[:MAX_SEARCHED]:
+            path = f"{template.directory}/{template.pattern.replace('*', text)}"
+            if os_path.isfile(path):
+                yield path
 
     # --- whether it names a given path ----------------------------------------------------------
 
-    def covers(self, path: str) -> bool:
-        """Return whether the call mentions this file's name, or a directory above it."""
-        is_below = self.directory_above(path) or f"{path}/".startswith(self._starts_of_patterns)
-        return self.spells_out(path) or bool(is_below)
+    def mentions_file_or_parent(self, path: str) -> bool:
+        """Return whether the call mentions a file's name, or a directory above the file."""
+        if self.directory_above(path) or f"{path}/".startswith(self._template_prefixes):
+            return True
+        return self.mentions_file(path)
 
     def directory_above(self, path: str) -> str:
-        """Return the nearest named directory that is or holds an absolute path; else empty.
+        """Return the nearest named directory that is or contains an absolute path; else empty.
 
         The result has a final slash.
         """
-        return max(filter(f"{path}/".startswith, self._starts), default="")
+        matching = [prefix for prefix in self._directory_prefixes if f"{path}/".startswith(prefix)]
+        return max(matching, default="")
 
-    def spells_out(self, path: str) -> bool:
+    def mentions_file(self, path: str) -> bool:
         """Return whether any of the call's strings ends with this file's name."""
-        return self.is_in_code(path) or _last(path) in self._given_names
+        return self.is_named_in_code(path) or _base_name(path) in self._argument_base_names
 
-    def is_in_code(self, path: str) -> bool:
+    def is_named_in_code(self, path: str) -> bool:
         """Return whether a string in the code or a global ends with this file's name."""
-        return _last(path) in self._names_in_code
+        return _base_name(path) in self._code_base_names
 
-    def is_fixed(self, path: str) -> bool:
-        """Return whether the code or a global has a path's last segment, and no argument has."""
-        return _last(path) in self._fixed_names
+    def is_hard_coded(self, path: str) -> bool:
+        """Return whether a path's last segment is in the code or a global, but in no argument."""
+        return _base_name(path) in self._hard_coded_segments
 
-    def is_choice(self, path: str) -> bool:
-        """Return whether a path's last segment is not fixed, or is one of a global's several."""
-        return not self.is_fixed(path) or _last(path) in self._members
-
-    def shape_of(self, path: str) -> str:
-        """Return a glob for the base names that other calls would give to this output."""
-        shapes = (_as_glob(_last(_FIELD().sub("{}", text))) for text in sorted(self.written))
-        fitting = (shape for shape in shapes if "*" in shape and fits(_last(path), shape))
-        return max((kind_of(path), *fitting), key=len)
-
-    @cached_property
-    def _members(self) -> set[str]:
-        return {_last(text) for holder, text in self.held if not holder}
+    def may_vary_between_calls(self, path: str) -> bool:
+        """Return whether a path's last segment is not hard-coded, or is an item of a global."""
+        return not self.is_hard_coded(path) or _base_name(path) in self._base_names_in_containers
 
     def is_argument(self, path: str) -> bool:
         """Return whether a path is a `Path` in the arguments, or a string argument of its own."""
-        texts = (*self.given_paths, *filter(None, map(text_of, self.arguments.values())))
-        return path in (os_path.normpath(expanded(text)) for text in texts)
+        texts = [*self.argument_paths, *map(text_of, self.arguments.values())]
+        return any(path == os_path.normpath(expand_home(text)) for text in texts if text)
 
-    def has_argument_in(self, path: str) -> bool:
+    def is_named_after_argument(self, path: str) -> bool:
         """Return whether a file seems named after an argument, as ``a.wav`` after ``in/a.mp4``."""
-        return any(map(os_path.splitext(_last(path))[0].__contains__, self._given_stems))
+        stem = _stem_of(path)
+        return any(argument_stem in stem for argument_stem in self._argument_stems)
+
+    def guess_output_pattern(self, path: str) -> str:
+        """Return a glob for the base names that other calls would give to this output file.
+
+        That is the longest matching template in the code, such as ``plot_*.png``, or else the
+        file's type, such as ``*.png``.
+        """
+        patterns = [file_type_of(path)]
+        for text in sorted(self.code_strings):
+            pattern = _template_to_glob(_base_name(_blank_out_fields(text)))
+            if "*" in pattern and matches_glob(_base_name(path), pattern):
+                patterns.append(pattern)
+        return max(patterns, key=len)
 
     @cached_property
-    def _given_stems(self) -> set[str]:
-        texts = filterfalse(os_path.isdir, sorted(self.given)[:MAX_SEARCHED])
-        numbers = [str(value) for value in self.arguments.values() if type(value) is float]
-        return {*numbers, *(os_path.splitext(_last(text))[0] for text in texts)} - {""}
+    def _argument_base_names(self) -> set[str]:
+        return set(map(_base_name, self.argument_strings))
 
     @cached_property
-    def _fixed_names(self) -> set[str]:
-        return {name for text in self.written for name in text.split("/")} - self._given_names
+    def _code_base_names(self) -> set[str]:
+        return set(map(_base_name, self.code_strings))
 
     @cached_property
-    def _given_names(self) -> set[str]:
-        return set(map(_last, self.given))
+    def _base_names_in_containers(self) -> set[str]:
+        return {_base_name(text) for holder, text in self.variable_strings if not holder}
 
     @cached_property
-    def _names_in_code(self) -> set[str]:
-        return set(map(_last, self.written))
+    def _hard_coded_segments(self) -> set[str]:
+        segments = {segment for text in self.code_strings for segment in text.split("/")}
+        return segments - self._argument_base_names
 
     @cached_property
-    def _starts(self) -> tuple[str, ...]:
-        return tuple(f"{os_path.abspath(directory)}/" for directory in self._directories)
+    def _argument_stems(self) -> set[str]:
+        """The parts of the arguments that may reappear in the name of an output file."""
+        texts = sorted(self.argument_strings)[:MAX_SEARCHED]
+        stems = {_stem_of(text) for text in texts if not os_path.isdir(text)}
+        stems.update(str(value) for value in self.arguments.values() if type(value) is float)
+        stems.discard("")
+        return stems
 
     @cached_property
-    def _starts_of_patterns(self) -> tuple[str, ...]:
+    def _directory_prefixes(self) -> tuple[str, ...]:
+        return tuple(f"{os_path.abspath(directory)}/" for directory in self._data_directories)
+
+    @cached_property
+    def _template_prefixes(self) -> tuple[str, ...]:
         """The absolute directories with which the code's f-strings and glob patterns begin."""
-        pieces = (re.split(r"[{*%]", expanded(text)) for text in self.written if "/" in text)
-        starts = (os_path.dirname(head) for head, *rest in pieces if rest and os_path.isabs(head))
-        return tuple(f"{start}/" for start in starts if is_specific(start))
+        prefixes = []
+        for text in self.code_strings:
+            if "/" not in text:
+                continue
+
+            fixed_part, *variable_parts = re.split(r"[{*%]", expand_home(text))
+            if variable_parts and os_path.isabs(fixed_part):
+                directory = os_path.dirname(fixed_part)
+                if is_specific_path(directory):
+                    prefixes.append(f"{directory}/")
+        return tuple(prefixes)
 
     # --- the directories in which a name may lie ------------------------------------------------
 
     @cached_property
-    def places(self) -> list[str]:
-        """The working directory (first, as ""), and all directories that the call names."""
-        found = dict.fromkeys(["", *filter(os_path.isdir, self.paths)])
-        steps = {*self.texts, *self._templates}
-        if self._outer_places:
-            in_code = self._likeliest(self.written)
-            for step in islice(in_code, MAX_SEARCHED // (len(found) + len(self._outer_places))):
-                if not any(os_path.exists(os_path.join(place, step)) for place in found):
-                    found |= dict.fromkeys(filter(os_path.isdir, self._further_out(step)))
-        newest = list(found)
-        for _ in range(MAX_CLIMB):  # as in ``ROOT / "data" / "raw"``
-            below = (
-                os_path.join(place, expanded(step))
-                for place in newest
-                for step in self._likeliest(candidates(place, steps))
-            )
-            existing = map(os_path.normpath, filter(os_path.isdir, islice(below, MAX_SEARCHED)))
-            newest = [path for path in dict.fromkeys(existing) if path not in found]
-            if not newest:
+    def named_directories(self) -> list[str]:
+        """The existing directories that the call names, or can build from several strings."""
+        return self._search_directories[1:]
+
+    @cached_property
+    def _search_directories(self) -> list[str]:
+        """The working directory (first, as ""), followed by the directories that the call names."""
+        directories = dict.fromkeys(["", *filter(os_path.isdir, self.paths)])
+        if self._outer_directories:
+            self._add_outer_subdirectories(directories)
+
+        # Descend level by level, to follow a chain such as ``ROOT / "data" / "raw"``.
+        names = {*self.all_strings, *self._code_names}
+        current_level = list(directories)
+        for _ in range(MAX_LEVELS):
+            subdirectories = self._find_subdirectories(current_level, names)
+            current_level = [path for path in subdirectories if path not in directories]
+            if not current_level:
                 break
-            found |= dict.fromkeys(newest)
-        return list(found)
+            directories |= dict.fromkeys(current_level)
+        return list(directories)
 
-    def _likeliest(self, texts: Iterable[str]) -> list[str]:
-        """Return the strings that may name directories, in the order in which to try them."""
-        plain = self._plain_arguments
-        possible = sorted(filter(_may_be_directory, texts))
-        return sorted(possible, key=lambda text: (text not in plain, text not in self.own))
+    def _add_outer_subdirectories(self, directories: dict[str, None]) -> None:
+        """Look in the home and parent directories for the code's strings that exist nowhere else.
+
+        This finds ``data`` in ``Path(__file__).parents[1] / "data"``. The results are added to
+        ``directories``, which serves as an ordered set.
+        """
+        lookups_per_name = len(directories) + len(self._outer_directories)
+        names = self._rank_directory_names(self.code_strings)
+        for name in names[: MAX_SEARCHED // lookups_per_name]:
+            is_found = any(os_path.exists(os_path.join(parent, name)) for parent in directories)
+            if not is_found:
+                for path in self._outer_candidate_paths(name):
+                    if os_path.isdir(path):
+                        directories[path] = None
+
+    def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
+        """Return the existing directories among the first combinations of a parent and a name."""
+        candidates = (
+            os_path.join(parent, expand_home(name))
+            for parent in parents
+            for name in self._rank_directory_names(names_that_may_exist(parent, names))
+        )
+        existing = filter(os_path.isdir, islice(candidates, MAX_SEARCHED))
+        return list(dict.fromkeys(map(os_path.normpath, existing)))
+
+    def _rank_directory_names(self, texts: Iterable[str]) -> list[str]:
+        """Return the strings that may name directories, with the most likely ones first."""
+
+        def rank(text: str) -> tuple[bool, bool, str]:
+            # Arguments come first, then the cached function's own strings, then those of helpers.
+            return text not in self._top_level_arguments, text not in self.function_strings, text
+
+        return sorted(filter(_may_be_directory, texts), key=rank)
 
     @cached_property
-    def _plain_arguments(self) -> set[str]:
-        return self.given.intersection(map(slashed, map(text_of, self.arguments.values())))
+    def _top_level_arguments(self) -> set[str]:
+        """The strings that are arguments themselves, rather than parts of an argument."""
+        texts = {slashed(text_of(value)) for value in self.arguments.values()}
+        return texts & self.argument_strings
 
     @cached_property
-    def _directories(self) -> list[str]:
-        given = set(map(slashed, self.given_paths))
-        return [place for place in self.places[1:] if place in given or is_specific(place)]
+    def _data_directories(self) -> list[str]:
+        """The named directories, without general ones like the project unless passed as a Path."""
+        path_arguments = set(map(slashed, self.argument_paths))
+        return [
+            directory
+            for directory in self.named_directories
+            if directory in path_arguments or is_specific_path(directory)
+        ]
 
     @cached_property
-    def _never_whole(self) -> set[str]:
-        """The last segments of the strings that the code uses only as keys, or to begin paths."""
-        symbols = never_whole(self.codes, self.own_code, frozenset(self._naming_parameters()))
-        sources = {(repr(text), text) for code in self.codes for text in analyze(code).strings}
-        sources.update(self.held, self._in_arguments)
-        whole = {_last(text) for symbol, text in sources if symbol not in symbols} - self._unused
-        return {*(_last(text) for _, text in sources), *map(_last, self.packages)} - whole
+    def uses_home_directory(self) -> bool:
+        """Whether the call refers to the user's home, by ``~``, ``Path.home()`` or ``$HOME``."""
+        has_tilde = any(text.startswith("~") for text in self.all_strings)
+        return has_tilde or "home" in self.identifiers or "HOME" in self.all_strings
 
-    def _naming_parameters(self) -> Iterator[str]:
+    @cached_property
+    def _outer_directories(self) -> list[str]:
+        """The user's home and the parents of the call's paths, if the code refers to those."""
+        directories = []
+        if self.uses_home_directory:
+            directories.append(os_path.expanduser("~"))
+
+        if not _PARENT_FUNCTIONS.isdisjoint(self.identifiers):
+            children = self.paths[:MAX_DIRECTORIES]
+            if not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers):
+                children.append(os_path.abspath(""))
+            for child in children:
+                parents_below_root = PurePath(child).parents[:-1]
+                directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
+
+        return list(dict.fromkeys(directories))
+
+    def _candidate_paths(self, name: str) -> list[str]:
+        return [_join(directory, name) for directory in self._search_directories[:MAX_DIRECTORIES]]
+
+    def _outer_candidate_paths(self, name: str) -> list[str]:
+        return [os_path.join(directory, name) for directory in self._outer_directories]
+
+    def _listings_for(self, pattern: str) -> list[Listing]:
+        """Return a listing for a glob in each named directory, and in the working directory."""
+        listings = [
+            Listing.from_glob(pattern.lstrip("/"), directory)
+            for directory in self._search_directories[1:MAX_DIRECTORIES]
+        ]
+
+        # A recursive pattern probably belongs to a named directory, so spare the whole project.
+        is_recursive = pattern.startswith("**")
+        if not (is_recursive and self._data_directories):
+            listings.append(Listing.from_glob(expand_home(pattern), start=""))
+
+        # Never list the root directory: a string such as "/*.csv" is the end of a longer pattern.
+        return [listing for listing in dict.fromkeys(listings) if listing.directory.strip("/")]
+
+    # --- strings that name nothing by themselves ------------------------------------------------
+
+    @cached_property
+    def _names_never_used_whole(self) -> set[str]:
+        """The base names of the strings that the code uses only as keys, or to begin longer paths.
+
+        With ``DATA / "a.csv"``, the result depends on one file, and not on all of ``DATA``.
+        """
+        never_whole = find_never_used_as_whole_path(
+            self.codes, self.function_code, frozenset(self._parameters_naming_entries())
+        )
+
+        # Each string is used through a *source*: a literal, a variable or an attribute.
+        sourced_texts: set[tuple[StringLiteral | str | None, str]] = set()
+        for code in self.codes:
+            sourced_texts.update((StringLiteral(text), text) for text in analyze(code).strings)
+        sourced_texts.update(self.variable_strings, self._strings_in_arguments)
+
+        all_names = {_base_name(text) for _, text in sourced_texts}
+        all_names.update(_base_name(directory) for directory in self.package_directories)
+        used_whole = {
+            _base_name(text) for source, text in sourced_texts if source not in never_whole
+        }
+        used_whole -= self._unread_setting_names
+        return all_names - used_whole
+
+    def _parameters_naming_entries(self) -> Iterator[str]:
         """Yield the parameters whose argument names a file or folder in a named directory."""
         for parameter, value in self.arguments.items():
             text = text_of(value)
-            is_name = may_name_file(text) or _WORD().fullmatch(text)
-            if is_name and any(map(os_path.exists, self._in_places(text)[1:])):
-                yield parameter
+            if may_name_file(text) or _WORD().fullmatch(text):
+                _in_working_directory, *in_named_directories = self._candidate_paths(text)
+                if any(os_path.exists(path) for path in in_named_directories):
+                    yield parameter
 
     @cached_property
-    def _in_arguments(self) -> set[tuple[str, str]]:
-        return {held for pair in self.arguments.items() for held in held_strings(*pair)}
+    def _strings_in_arguments(self) -> set[HeldString]:
+        strings = set[HeldString]()
+        for parameter, value in self.arguments.items():
+            strings |= held_strings(parameter, value)
+        return strings
 
     @cached_property
-    def _unused(self) -> set[str]:
-        """The last segments of the arguments' attributes that the code never reads.
+    def _unread_setting_names(self) -> set[str]:
+        """The base names that occur only in attributes of arguments that the code never reads.
 
         Settings such as ``args.output_dir`` are passed to all steps, but serve only a later one.
         """
-        records = [attributes(value) for value in self.arguments.values() if is_own_record(value)]
-        if not records or not _REFLECTION.isdisjoint(self.words):
+        unread_attributes = self._find_unread_attributes()
+        if not unread_attributes:
             return set()
-        spoken = {*self.words, *self.arguments, *_WORD().findall(" ".join(self.written))}
-        # Code that reads none of an object's attributes is handing it to a library, which may.
-        unread = {name for held in records if spoken & held.keys() for name in held} - spoken
-        used = {_last(text) for holder, text in self._in_arguments if holder not in unread}
-        return {_last(text) for _, text in self._in_arguments} - used - self._names_in_code
 
-    @cached_property
-    def uses_home(self) -> bool:
-        has_tilde = any(text.startswith("~") for text in self.texts)
-        return has_tilde or "home" in self.words or "HOME" in self.texts
+        unread_names = set()
+        read_names = set(self._code_base_names)
+        for holder, text in self._strings_in_arguments:
+            if holder in unread_attributes:
+                unread_names.add(_base_name(text))
+            else:
+                read_names.add(_base_name(text))
+        return unread_names - read_names
 
-    @cached_property
-    def _outer_places(self) -> list[str]:
-        """The home, and the directories above the call's paths, if the code refers to those."""
-        found = [os_path.expanduser("~")] if self.uses_home else []
-        if not _OF_PARENT.isdisjoint(self.words):
-            starts = self.paths[:MAX_PLACES]
-            if not OF_DIRECTORY.isdisjoint(self.words):
-                starts = [*starts, os_path.abspath("")]
-            for start in starts:
-                found += map(slashed, PurePath(start).parents[:-1][:MAX_CLIMB])
-        return list(dict.fromkeys(found))
+    def _find_unread_attributes(self) -> set[str]:
+        """Return the attributes of the arguments that the code neither reads nor mentions."""
+        records = [value for value in self.arguments.values() if is_plain_record(value)]
+        if not records or not _REFLECTION.isdisjoint(self.identifiers):
+            return set()
 
-    def _further_out(self, name: str) -> list[str]:
-        return [os_path.join(place, name) for place in self._outer_places]
+        words_in_strings = _WORD().findall(" ".join(self.code_strings))
+        mentioned = {*self.identifiers, *self.arguments, *words_in_strings}
 
-    def _in_places(self, name: str) -> list[str]:
-        return [_inside(place, name) for place in self.places[:MAX_PLACES]]
-
-    def _listings(self, pattern: str) -> list[Listing]:
-        found = [
-            Listing.from_glob(pattern.lstrip("/"), place) for place in self.places[1:MAX_PLACES]
-        ]
-        if not (pattern.startswith("**") and self._directories):  # spare the whole project
-            found.append(Listing.from_glob(expanded(pattern), ""))
-        # Nothing is sought in the root: "/*.csv" is the end of a name.
-        return [listing for listing in dict.fromkeys(found) if listing.directory.strip("/")]
+        unread = set[str]()
+        for record in records:
+            attribute_names = set(attributes(record))
+            # If the code reads none of the attributes, it hands the object to a library, which may.
+            if attribute_names & mentioned:
+                unread |= attribute_names - mentioned
+        return unread
 
     # --- the names that the code may build ------------------------------------------------------
 
     @cached_property
-    def _whole_names(self) -> list[str]:
-        complete = (text for text in self._templates if "{}" not in text and "*" not in text)
-        given = filter(may_name_file, chain(self.given, self._with_suffixes()))
-        return sorted({*complete, *given})
+    def _complete_names(self) -> list[str]:
+        """The possible file names in the code and the arguments that have no unknown parts."""
+        names = {text for text in self._code_names if "{}" not in text and "*" not in text}
+        for text in (*self.argument_strings, *self._arguments_with_suffixes()):
+            if may_name_file(text):
+                names.add(text)
+        return sorted(names)
 
     @cached_property
-    def _templates(self) -> list[str]:
-        """The written names, with the arguments filled in and ``{}`` for each unknown part."""
-        found = set(filter(may_name_file, filterfalse(_FIELD().search, self.written)))
-        for text in filter(_FIELD().search, self.written):
-            forms = [_FIELD().sub(self._filled, text)]
-            if text not in self.own:  # a helper's parameter may differ from the argument
-                forms.append(_FIELD().sub("{}", text))
-            found.update(filter(_may_be_built_name, forms))
-            found.update(f"{form}/" for form in forms if _BUILT_WORD().fullmatch(form))
-        # An unknown start is one of the places.
-        return sorted(filter(_WORD().search, {text.removeprefix("{}/") for text in found}))
+    def _code_names(self) -> list[str]:
+        """The possible file names in the code, with ``{}`` for each part that is not known."""
+        names = set[str]()
+        for text in self.code_strings:
+            if _FORMAT_FIELD().search(text):
+                names.update(self._names_from_format_string(text))
+            elif may_name_file(text):
+                names.add(text)
 
-    def _filled(self, field: re.Match[str]) -> str:
-        if field[1] in self.arguments:
-            value = self.arguments[field[1]]
+        # An unknown directory at the start is covered by looking in all named directories.
+        relative_names = {name.removeprefix("{}/") for name in names}
+        return sorted(name for name in relative_names if _WORD().search(name))
+
+    def _names_from_format_string(self, text: str) -> Iterator[str]:
+        """Yield the file and folder names that a format string in the code may produce."""
+        variants = [self._fill_in_arguments(text)]
+        if text not in self.function_strings:
+            # A helper's parameter may have a different value than the argument of the same name.
+            variants.append(_blank_out_fields(text))
+
+        for variant in variants:
+            if _may_be_file_template(variant):
+                yield variant
+            if _FOLDER_TEMPLATE().fullmatch(variant):
+                yield f"{variant}/"
+
+    def _fill_in_arguments(self, text: str) -> str:
+        """Replace each field of a format string by the argument that it names, or by ``{}``."""
+
+        def format_field(field: re.Match[str]) -> str:
+            value = self.arguments.get(field["parameter"])
             if type(value) in (str, int) or issubclass(type(value), PurePath):
-                with suppress(TypeError, ValueError):
-                    return slashed(format(value, field[2]))
-        return "{}"
+                with suppress(TypeError, ValueError):  # The format may not suit the value.
+                    return slashed(format(value, field["format"]))
+            return "{}"
 
-    def _with_suffixes(self) -> Iterator[str]:
+        return _FORMAT_FIELD().sub(format_field, text)
+
+    def _arguments_with_suffixes(self) -> list[str]:
         """Return the file names that the code may build as in ``"data/" + argument + ".csv"``."""
-        suffixes = sorted(filter(_SUFFIX().fullmatch, self.written))
-        starts = ["", *sorted(text for text in self.written if "/" in text and " " not in text)]
-        return map("".join, islice(product(starts, sorted(self.given), suffixes), MAX_SEARCHED))
+        suffixes = sorted(filter(_SUFFIX().fullmatch, self.code_strings))
+        if not suffixes:
+            return []
+
+        prefixes = sorted(text for text in self.code_strings if "/" in text and " " not in text)
+        combinations = product(["", *prefixes], sorted(self.argument_strings), suffixes)
+        return ["".join(parts) for parts in islice(combinations, MAX_SEARCHED)]
 
     def possible_variables(self) -> list[str]:
         """Return the upper-case words in the call's strings, which may be environment variables."""
-        return sorted({name for text in self.texts for name in _VARIABLE().findall(text)})
+        words = {word for text in self.all_strings for word in _UPPER_CASE_WORD().findall(text)}
+        return sorted(words)
 
     def possible_names(self) -> set[str]:
         """Return the call's strings and paths, and the names that it may build from them.
@@ -401,72 +607,94 @@ class CallStrings:
         Arguments are filled into f-strings, and joined with suffixes. ``{}`` stands for an unknown
         part.
         """
-        templates = sorted(filter(_FIELD().search, self.written))
-        filled = (
-            _FIELD().sub("{}", template).replace("{}", text)
-            for template, text in islice(product(templates, sorted(self.given)), MAX_SEARCHED)
-        )
-        return {
-            *self.texts,
-            *self.paths,
-            *self._with_suffixes(),
-            *self._named_after(sorted(filter(may_name_file, self.given))),
-            *filled,
-            *(
-                _FIELD().sub(how, template)
-                for template in templates
-                for how in ("{}", self._filled)
-            ),
-            *("{}" + text for text in self.written if _SUFFIX().fullmatch(text)),
-        }
+        names = {*self.all_strings, *self.paths}
+
+        names.update(self._arguments_with_suffixes())
+        names.update("{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text))
+
+        file_arguments = sorted(text for text in self.argument_strings if may_name_file(text))
+        names.update(self._find_derived_files(file_arguments))
+
+        format_strings = sorted(text for text in self.code_strings if _FORMAT_FIELD().search(text))
+        for format_string in format_strings:
+            names.add(_blank_out_fields(format_string))
+            names.add(self._fill_in_arguments(format_string))
+
+        # A helper may receive any argument under another name.
+        combinations = product(format_strings, sorted(self.argument_strings))
+        for format_string, argument in islice(combinations, MAX_SEARCHED):
+            names.add(_blank_out_fields(format_string).replace("{}", argument))
+        return names
 
 
-def is_specific(directory: str) -> bool:
-    """Return False for a directory that holds the program, the home or the temporary files.
+def is_specific_path(path: str) -> bool:
+    """Return False for a general directory such as the project, the user's home or ``/tmp``.
 
-    Nearly all paths begin with one of those, so naming them says nothing.
+    Nearly all paths begin with one of those or with one of their parents, so mentioning them does
+    not mean that a function reads everything inside.
     """
-    start = os_path.join(os_path.abspath(directory), "")
-    homes = (os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP, *filter(None, sys.path[:1]))
-    holds_home = any(f"{home}/".startswith(start) for home in homes)
-    return not (holds_home or os_path.exists(f"{start}pyproject.toml"))
+    general_directories = [os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP]
+    if sys.path and sys.path[0]:
+        general_directories.append(sys.path[0])  # the directory of the script
+
+    prefix = os_path.join(os_path.abspath(path), "")
+    if any(f"{directory}/".startswith(prefix) for directory in general_directories):
+        return False
+    return not os_path.exists(f"{prefix}pyproject.toml")
 
 
-def _is_modest_glob(listing: Listing) -> bool:
-    """Return whether a pattern matches something, and reaches no further than a folder's name does.
+def _is_safe_to_expand(listing: Listing) -> bool:
+    """Return whether a glob from an argument matches something, and stays within data folders.
 
-    The visitors of a web application may choose the arguments, and any text may have a ``*``.
+    The visitors of a web application may choose the arguments, and any text may contain a ``*``.
     """
     directory, pattern = listing
-    if "/." in f"/{pattern}" or pattern.count("**") > 1 or " " in pattern:
+    reaches_hidden_or_parent = "/." in f"/{pattern}"
+    if reaches_hidden_or_parent or pattern.count("**") > 1 or " " in pattern:
         return False
+
     if directory == ".":
-        return "/" not in pattern and any(listing.scan())
-    is_data = is_specific(directory) and not holds_software(f"{os_path.realpath(directory)}/")
-    is_too_large = is_data and "**" in pattern and not is_searchable(directory)  # which warns
-    return is_too_large or (is_data and any(listing.scan()))
+        return "/" not in pattern and listing.has_matches()
+    if not is_specific_path(directory) or contains_system_folder(f"{os_path.realpath(directory)}/"):
+        return False
+
+    if "**" in pattern and not is_searchable(directory):
+        return True  # It will not be expanded, but the user should be warned of its size.
+    return listing.has_matches()
 
 
-def _inside(place: str, name: str) -> str:
-    return os_path.normpath(f"{place}/{name}" if place else expanded(name))
+def _join(directory: str, name: str) -> str:
+    """Join a name to a directory, even if it begins with a slash. "" is the working directory."""
+    path = f"{directory}/{name}" if directory else expand_home(name)
+    return os_path.normpath(path)
 
 
-def _last(path: str) -> str:
+def _base_name(path: str) -> str:
     return os_path.basename(path.rstrip("/"))
 
 
-def _may_be_built_name(text: str) -> bool:
-    """Return False for an f-string that is a message, such as ``f"step {n}/{total}"``."""
-    is_prose = " " in text and "{}" in text and kind_of(text) == "*"
-    return (may_name_file(text) and not is_prose) or bool(_WORD().fullmatch(text))
+def _stem_of(path: str) -> str:
+    return os_path.splitext(_base_name(path))[0]
 
 
-def _as_glob(template: str) -> str:
+def expand_home(name: str) -> str:
+    """Expand a leading ``~/``. Unlike `os.path.expanduser`, this never looks up another user."""
+    return os_path.expanduser(name) if name.startswith("~/") else name
+
+
+def _blank_out_fields(text: str) -> str:
+    return _FORMAT_FIELD().sub("{}", text)
+
+
+def _template_to_glob(template: str) -> str:
+    """Replace each run of ``{}`` and neighbouring wildcards by one ``*``."""
     return re.sub(r"\**(\{\}\**)+", "*", template)
 
 
-def expanded(name: str) -> str:
-    return os_path.expanduser(name) if name.startswith("~/") else name
+def _may_be_file_template(text: str) -> bool:
+    """Return False for an f-string that is a message, such as ``f"step {n}/{total}"``."""
+    is_message = " " in text and "{}" in text and file_type_of(text) == NO_SUFFIX
+    return (may_name_file(text) and not is_message) or bool(_WORD().fullmatch(text))
 
 
 def _may_be_directory(text: str) -> bool:
@@ -474,13 +702,21 @@ def _may_be_directory(text: str) -> bool:
     return is_plain and os_path.normpath(text) not in (".", "/", "//")
 
 
-def with_quoted(texts: Collection[str]) -> set[str]:
+def _possible_paths_in(texts: Collection[str]) -> set[str]:
     """Return the texts as possible paths, plus the quoted strings in them, as in an SQL query."""
-    found = {text for text in texts if len(text) <= MAX_NAME_CHARS}
-    found.update(*(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]) for text in texts))
-    return {_as_path(text) for text in found if "\0" not in text}
+    candidates = set[str]()
+    for text in texts:
+        if len(text) <= MAX_NAME_CHARS:
+            candidates.add(text)
+        candidates.update(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]))
+    return {_url_to_path(text) for text in candidates if "\0" not in text}
 
 
-def _as_path(text: str) -> str:
-    url = ":///" in text and _DATABASE_URL().fullmatch(text.removeprefix("file://"))
-    return slashed(url[1] if url else text.removeprefix("file://"))
+def _url_to_path(text: str) -> str:
+    """Return the path in a URL such as ``file:///a.csv`` or ``sqlite:///a.db``, or the text."""
+    path = text.removeprefix("file://")
+    if ":///" in path:
+        database_url = _DATABASE_URL().fullmatch(path)
+        if database_url:
+            path = database_url[1]
+    return slashed(path)

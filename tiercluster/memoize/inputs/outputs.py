@@ -1,4 +1,4 @@
-"""Finds the files that a run has written and that its result names.
+"""Finds files that a cached function wrote, and whose paths are in its return value.
 
 A result may only name its data, as a path or a lazy table does. A hit would not write such a file
 again, so the result is good only while the file is as the run has left it.
@@ -8,37 +8,45 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 from tiercluster.platforms.paths import os_path, slashed
 
-from .named_files import is_specific
+from .named_files import is_specific_path
 
 MAX_NAMES: Final = 10_000  # strings of a result that are looked up as paths
 MAX_ENTRIES: Final = 10_000  # entries that are examined below the directories that a result names
 
 
-def _entries_below(directories: Iterable[str]) -> Iterator[str]:
-    walk = chain.from_iterable(map(os.walk, directories))
-    paths = (os_path.join(top, name) for top, folders, names in walk for name in (*names, *folders))
-    return islice(paths, MAX_ENTRIES)
-
-
 def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> list[str]:
-    """Return the paths that a cached function has written, and that its return value mentions.
+    """Return the paths that a cached function wrote, and that its return value mentions.
 
     Args:
-        names: Strings of the result. A directory stands for all that is in it, and a pattern for
-            the directory before its first wildcard.
-        is_written: Tells whether the run has written a path.
+        names: The strings in the return value. A directory stands for everything in it, and a glob
+            for the directory before its first wildcard.
+        is_written: Returns whether the function wrote a path.
     """
-    fixed = dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))
-    named = [name for name in fixed if os_path.exists(name) and is_specific(name)]
-    inside = _entries_below(filter(os_path.isdir, named))
-    return list(filter(is_written, dict.fromkeys(chain(named, inside))))
+    mentioned = dict.fromkeys(_strip_wildcards(name) for name in islice(names, MAX_NAMES))
+    existing = [path for path in mentioned if os_path.exists(path) and is_specific_path(path)]
+
+    directories = [path for path in existing if os_path.isdir(path)]
+    nested = islice(_walk_directories(directories), MAX_ENTRIES)
+
+    candidates = dict.fromkeys([*existing, *nested])
+    return [path for path in candidates if is_written(path)]
 
 
-def _fixed_part(name: str) -> str:
-    start, wildcard, _ = slashed(name.removeprefix("file://")).partition("*")
-    return os_path.dirname(start) if wildcard else start
+def _strip_wildcards(name: str) -> str:
+    """Turn a path or ``file://`` URL into a path, and a glob such as ``out/*.csv`` into ``out``."""
+    path = slashed(name.removeprefix("file://"))
+    before_wildcard, wildcard, _ = path.partition("*")
+    return os_path.dirname(before_wildcard) if wildcard else path
+
+
+def _walk_directories(directories: Iterable[str]) -> Iterator[str]:
+    """Yield the paths of all files and directories below the given ones."""
+    for directory in directories:
+        for parent, subdirectories, file_names in os.walk(directory):
+            for name in (*file_names, *subdirectories):
+                yield os_path.join(parent, name)

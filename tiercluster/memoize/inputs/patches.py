@@ -1,4 +1,4 @@
-"""The audit hook and the wrappers through which `watching` learns what a run does.
+"""Installs the audit hook and the wrappers that observe a cached function while it runs.
 
 Python's audit hooks report files, listings and programs. They do not report a test for a file, the
 reading of a variable or work that goes to another thread, so the functions in `PATCHES` are
@@ -29,40 +29,46 @@ from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
 
-from . import watching
+from . import events, watching
 from .watching import RUNNING, Watch
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
-    """Have the user's function called while ``watch`` records, and return its result."""
+    """Have the user's function called while ``watch`` records its inputs, and return its result.
+
+    If one of our hooks hit an internal error meanwhile, that error is raised afterwards.
+    """
     try:
         try:
-            _begin(watch)
+            _start_watching(watch)
             result = yield step
         finally:
-            _end(watch)
+            _stop_watching(watch)
     except BaseException:
-        _end(watch)  # a KeyboardInterrupt may have cut the first attempt short
+        _stop_watching(watch)  # A KeyboardInterrupt may have cut the first attempt short.
         raise
+
     if watch.bug is not None:
         raise watch.bug
     return result
 
 
-def _begin(watch: Watch) -> None:
+def _start_watching(watch: Watch) -> None:
+    """Activate a watch, and install the hook and the wrappers unless they are in place."""
     with fork_lock():
         _add_audit_hook()
         if RUNNING:
-            _note_undone_patches()
+            _check_patches()
         watching.begin(watch)
         for patch in PATCHES:
             patch.apply()
 
 
-def _end(watch: Watch) -> None:
+def _stop_watching(watch: Watch) -> None:
+    """Deactivate a watch, and remove the wrappers if it was the last one."""
     with fork_lock():
         if watch in RUNNING:
-            _note_undone_patches()
+            _check_patches()
         watching.end(watch)
         if not RUNNING:
             _remove_patches()
@@ -73,29 +79,35 @@ def _remove_patches() -> None:
         patch.remove()
 
 
-def _note_undone_patches() -> None:
+def _check_patches() -> None:
+    """Mark all running watches as interrupted if other code has removed one of our wrappers.
+
+    That happens when a mock of the same function, installed before our wrapper, is undone.
+    """
     for patch in filter(Patch.is_undone, PATCHES):
         for watch in list(RUNNING):
-            watch.blinded_by = f"another patch of {patch} ended"
+            watch.interruption = f"another patch of {patch} ended"
 
 
 def _end_inherited_runs() -> None:
     """Stop watching in the child of a fork, where the runs of the parent may never end."""
     for watch in list(RUNNING):
-        watch.blinded_by = "the process forked"
+        watch.interruption = "the process forked"
         watching.end(watch)
     _remove_patches()
 
 
 @cache
 def _add_audit_hook() -> None:
-    runs = RUNNING
-    handlers = watching.HANDLERS
+    """Install the audit hook, once per process."""
+    # The hook also runs while Python shuts down, when our globals may already be None.
+    running_watches = RUNNING
+    handlers = events.HANDLERS
     is_finalizing = sys.is_finalizing
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if runs and event in handlers and not is_finalizing():
-            watching.on_event(event, arguments)
+        if running_watches and event in handlers and not is_finalizing():
+            events.on_audit_event(event, arguments)
 
     sys.addaudithook(audit)
 
@@ -103,7 +115,7 @@ def _add_audit_hook() -> None:
 # --- the wrappers ---------------------------------------------------------------------------------
 
 
-class _WatchedLookup:
+class _WatchedStat:
     """A wrapper of `os.stat`, `os.lstat` or `os.access` that records tests for files.
 
     `os.path` and `pathlib` build on those functions, so the wrapper sees when a cached function
@@ -113,96 +125,107 @@ class _WatchedLookup:
     function and equals it, and so is found in `os.supports_fd` and the like.
     """
 
-    def __init__(self, look_up: Callable[..., Any]) -> None:
-        self._look_up = look_up
+    def __init__(self, original: Callable[..., Any]) -> None:
+        self._original = original
         self._is_finalizing = sys.is_finalizing
 
     def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
+        """Call the original function, and report whether it found the path."""
         if self._is_finalizing():
-            return self._look_up(path, *args, **options)
+            return self._original(path, *args, **options)
+
+        dir_fd = options.get("dir_fd")
         try:
-            found = self._look_up(path, *args, **options)
+            result = self._original(path, *args, **options)
         except (FileNotFoundError, NotADirectoryError):
-            watching.on_lookup(path, options.get("dir_fd"), found=None)
+            events.on_stat(path, dir_fd, result=None)
             raise
-        watching.on_lookup(path, options.get("dir_fd"), found or None)  # `os.access` returns False
-        return found
+
+        # `os.access` returns False instead of raising an error.
+        events.on_stat(path, dir_fd, result=result or None)
+        return result
 
     def __eq__(self, other: object) -> bool:
-        return other is self or bool(self._look_up == other)
+        return other is self or bool(self._original == other)
 
     def __hash__(self) -> int:
-        return hash(self._look_up)
+        return hash(self._original)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return itemgetter(0), ([self._look_up],)
+        # Unpickling takes the original function out of a list, and so yields that very object.
+        return itemgetter(0), ([self._original],)
 
 
-def _through_stat(test: Callable[..., bool]) -> Callable[..., bool]:
+def _portable_test(test: Callable[..., bool]) -> Callable[..., bool]:
     """Replace a native test for a file by Python's portable one, which calls `os.stat`."""
-    return partial(getattr(genericpath, NATIVE_TESTS[test]) if test in NATIVE_TESTS else test)
+    if test in NATIVE_TESTS:
+        test = getattr(genericpath, NATIVE_TESTS[test])
+    return partial(test)  # Like a built-in function, a partial does not become a method.
 
 
-def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+def _wrap_environ_getitem(get_item: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+    """Wrap ``os.environ[name]``, on which `os.getenv` and ``os.environ.get`` also build."""
     is_finalizing = sys.is_finalizing
 
     def __getitem__(environ: Any, name: str) -> str:
         if not is_finalizing() and type(name) is str:
-            watching.on_variable(get, environ, name)
-        return get(environ, name)
+            events.on_variable_read(get_item, environ, name)
+        return get_item(environ, name)
 
     return __getitem__
 
 
-def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+def _wrap_environ_iter(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+    """Wrap the iteration over `os.environ`, with which each copy of the environment begins."""
     is_finalizing = sys.is_finalizing
 
     def __iter__(environ: Any) -> Iterator[Any]:
         if not is_finalizing():
-            watching.on_iteration(iterate(environ))
+            events.on_environment_iteration(iterate(environ))
         return iterate(environ)
 
     return __iter__
 
 
-def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
+def _wrap_thread_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
     def watched(thread: threading.Thread) -> None:
-        watching.on_thread(thread)
+        events.on_thread_start(thread)
         start(thread)
 
     return watched
 
 
-def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_pool_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return submit(pool, watching.as_job(fn), *args, **kwargs)
+        return submit(pool, watching.bind_to_active_watches(fn), *args, **kwargs)
 
     return watched
 
 
-def _watching_import(check: Callable[..., None]) -> Callable[..., None]:
+def _wrap_import_check(check: Callable[..., None]) -> Callable[..., None]:
     """Wrap the check of `import_module`'s arguments, since a loaded module raises no audit event.
 
-    A wrapper of `import_module` itself would miss all who have imported that name.
+    A wrapper of `import_module` itself would miss ``from importlib import import_module``.
     """
 
     def watched(name: str, package: str | None, level: int) -> None:
         check(name, package, level)
-        watching.on_event("import", (util.resolve_name("." * level + name, package),))
+        absolute_name = util.resolve_name("." * level + name, package)
+        events.on_audit_event("import", (absolute_name,))
 
     return watched
 
 
 PATCHES: Final = (
-    Patch(os, "stat", _WatchedLookup),
-    Patch(os, "lstat", _WatchedLookup),
-    Patch(os, "access", _WatchedLookup),
-    Patch(os._Environ, "__getitem__", _watching_variable),
-    Patch(os._Environ, "__iter__", _watching_copy),
-    Patch(threading.Thread, "start", _watching_thread),
-    Patch(ThreadPoolExecutor, "submit", _watching_job),
-    Patch(_bootstrap, "_sanity_check", _watching_import),
-    *(Patch(os.path, name, _through_stat) for name in NATIVE_TESTS.values()),
+    Patch(os, "stat", _WatchedStat),
+    Patch(os, "lstat", _WatchedStat),
+    Patch(os, "access", _WatchedStat),
+    Patch(os._Environ, "__getitem__", _wrap_environ_getitem),
+    Patch(os._Environ, "__iter__", _wrap_environ_iter),
+    Patch(threading.Thread, "start", _wrap_thread_start),
+    Patch(ThreadPoolExecutor, "submit", _wrap_pool_submit),
+    Patch(_bootstrap, "_sanity_check", _wrap_import_check),
+    *(Patch(os.path, name, _portable_test) for name in NATIVE_TESTS.values()),
 )
 
 system.register_at_fork(after_in_child=_end_inherited_runs)

@@ -1,4 +1,4 @@
-"""Decides whether the name of a missing file may be stored, where all readers of the cache see it.
+"""Keeps secrets out of the names of missing files, which are stored for all readers to see.
 
 A string that names an existing file is a path. Any other may be a password or a private text, which
 code has merely tried as a path.
@@ -16,64 +16,83 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
 
 from . import environment
-from .named_files import CallStrings, expanded
+from .named_files import CallStrings, expand_home
 from .value_strings import MAX_SEARCHED, text_of
 
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 
 # Only the suffix tells "sales.csv" from "john.doe".
-_USUAL_NAME = lazy_pattern(
+_COMMON_FILE_NAME = lazy_pattern(
     r"[\w./@-]*\.([ct]sv|parquet|arrow|feather|jsonl?|h5|nc|xlsx|db|duckdb|zip|gz|png|jpe?g|tif|wav"
     r"|pdf|ya?ml|toml|ini|cfg|conf|env|xml|txt|md|pkl|pickle|joblib|np[yz]|pt|safetensors|onnx)"
 )
-_URL_OR_DOCUMENT = lazy_pattern(r'\w\w:/|["\n]')  # as a path, a URL has lost its second slash
+_URL_OR_DOCUMENT = lazy_pattern(r'\w\w:/|["\n]')  # As a path, a URL has only one slash.
 
 
-class Secrets:
-    """The credentials among one call's strings and in the environment."""
+class SecretFilter:
+    """Recognizes the credentials in one call's arguments and strings, and in the environment."""
 
-    def __init__(self, names: CallStrings) -> None:
-        self._names = names
+    def __init__(self, strings: CallStrings) -> None:
+        self._strings = strings
 
-    def are_in(self, name: str) -> bool:
-        """Whether this name holds a credential, as when code accepts a key or the path of one."""
-        rest = _missing_part(name)
-        if has_usual_name(rest) and "/" not in rest and self._names.is_in_code(rest):
+    def may_reveal_secret(self, path: str) -> bool:
+        """Return whether the path of a missing file may contain a credential or a private text.
+
+        That happens when code accepts either a key or the path of a key file, and tries the path.
+        """
+        missing_part = _missing_part_of(path)
+        is_plain_file_name = has_common_suffix(missing_part) and "/" not in missing_part
+        if is_plain_file_name and self._strings.is_named_in_code(missing_part):
             return False
-        if name.startswith(self._logins) or _URL_OR_DOCUMENT().search(rest):
+
+        if path.startswith(self._credential_lookalikes) or _URL_OR_DOCUMENT().search(missing_part):
             return True
-        return any(
-            secret in rest if len(secret) >= MIN_SECRET_CHARS else secret == rest
-            for secret in self._secrets
+
+        for secret in self._known_secrets:
+            is_long = len(secret) >= MIN_SECRET_CHARS
+            if secret == missing_part or (is_long and secret in missing_part):
+                return True
+        return False
+
+    @cached_property
+    def _credential_lookalikes(self) -> tuple[str, ...]:
+        """The call's strings that look like credentials, normalized as if they were paths."""
+        return tuple(
+            os_path.normpath(text)
+            for text in self._strings.all_strings
+            if environment.may_be_credential(text) and not is_clearly_path(text)
         )
 
     @cached_property
-    def _logins(self) -> tuple[str, ...]:
-        """The call's strings that have the form of a credential."""
-        found = filter(environment.may_be_credential, self._names.texts)
-        return tuple(os_path.normpath(text) for text in found if not is_clearly_path(text))
+    def _known_secrets(self) -> set[str]:
+        """The values of the arguments and environment variables with names such as ``api_key``."""
+        named_values = [*self._strings.arguments.items(), *os.environ.items()]
+        for argument in self._strings.arguments.values():
+            if type(argument) is dict:
+                named_values += islice(argument.items(), MAX_SEARCHED)
 
-    @cached_property
-    def _secrets(self) -> set[str]:
-        named = [*self._names.arguments.items(), *os.environ.items()]
-        for value in self._names.arguments.values():
-            named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
-        texts = ((text_of(name), text_of(value)) for name, value in named)
-        found = [text for name, text in texts if is_secret(name, text)]
-        return {os_path.normpath(text).lstrip("/") for text in found if not is_clearly_path(text)}
+        secrets = set()
+        for name, value in named_values:
+            text = text_of(value)
+            if is_secret(text_of(name), text) and not is_clearly_path(text):
+                # This is the form in which the secret would appear as a part of a path.
+                secrets.add(os_path.normpath(text).lstrip("/"))
+        return secrets
 
 
 def is_clearly_path(text: str) -> bool:
-    """Return whether a text has a usual file name or an existing directory, unlike a secret."""
-    path = expanded(text)
-    return has_usual_name(path) or os_path.isdir(os_path.dirname(path).rstrip("/"))
+    """Return whether a string has a common file suffix or an existing parent, unlike a secret."""
+    path = expand_home(text)
+    parent = os_path.dirname(path).rstrip("/")
+    return has_common_suffix(path) or os_path.isdir(parent)
 
 
-def has_usual_name(text: str) -> bool:
-    return bool(_USUAL_NAME().fullmatch(text))
+def has_common_suffix(text: str) -> bool:
+    """Return whether a string is a plain path with a well-known suffix, such as ``.csv``."""
+    return bool(_COMMON_FILE_NAME().fullmatch(text))
 
 
-def _missing_part(path: str) -> str:
+def _missing_part_of(path: str) -> str:
     """Return the part of a path that follows its last existing directory."""
     directory = os_path.dirname(path)
     while directory != os_path.dirname(directory) and not os_path.isdir(directory):

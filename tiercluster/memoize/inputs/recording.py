@@ -1,4 +1,4 @@
-"""Turns the files and variables that a run depends on into the inputs of its trace."""
+"""Turns the files and variables that a cached function used into its result's stored inputs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from itertools import chain, filterfalse, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
@@ -20,40 +19,40 @@ from tiercluster.platforms.paths import is_remote, os_path
 from tiercluster.platforms.portable import system
 
 from . import environment, files
-from .file_rules import File, FileRules
-from .files import ABSENT, Listing
-from .named_files import OF_DIRECTORY, CallStrings, is_specific
-from .traces import HASHED, STATE_BYTES, Input, InputChecker, Kind, Root, settings_digest
+from .file_rules import FileInput, FileRules
+from .files import ABSENT, Listing, path_and_parents
+from .named_files import CallStrings, is_specific_path
+from .relocation import Relocator
+from .traces import HASHED, STATE_BYTES, Input, InputChecker, InputId, Kind, Root
 from .value_strings import MAX_SEARCHED, strings_in
-from .watching import Reader, Watch
+from .watching import Caller, Watch
 
-MAX_SETTINGS: Final = 8  # opened files that are searched for the names of others, for a warning
+MAX_SETTINGS_FILES: Final = 8  # that are searched for the names of other files, for a warning
 MAX_SETTINGS_BYTES: Final = 2**14
 
-_ENVIRONMENT = frozenset(("environ", "getenv"))
+_ENVIRONMENT_ACCESSORS = frozenset(("environ", "getenv"))
 # These libraries read files in native code. The list serves only a warning.
 _NATIVE_READERS = frozenset(
     (
-        "polars",
-        "duckdb",
-        "pyarrow",
-        "h5py",
-        "netCDF4",
-        "xarray",
-        "rasterio",
-        "geopandas",
-        "cv2",
-        "lxml",
-        "fitz",
-        "pymupdf",
-        "soundfile",
-        "onnxruntime",
-        "safetensors",
-        "xgboost",
+        *("polars", "duckdb", "pyarrow", "h5py", "netCDF4", "xarray", "rasterio", "geopandas"),
+        *("cv2", "lxml", "fitz", "pymupdf", "soundfile", "onnxruntime", "safetensors", "xgboost"),
         "faiss",
     )
 )
 _LIST_A_MARKER = "List the folder in untracked=, and a file that changes with it in depends_on="
+
+
+class InputStates(NamedTuple):
+    """The states of a run's files and environment variables, by how they were found.
+
+    Attributes:
+        seen: The inputs that Python was seen to read.
+        guessed: The inputs that the call only names. Native code, another process or an earlier
+            call of a memoized helper may have read them.
+    """
+
+    seen: dict[InputId, bytes]
+    guessed: dict[InputId, bytes]
 
 
 class Recording:
@@ -61,331 +60,383 @@ class Recording:
 
     Args:
         watch: What Python was seen to use during the run.
-        names: The call's strings.
-        input_checker: The function's checkout and options.
-        keyed: The paths that the call's key already covers.
+        strings: The strings in the call's code and arguments.
+        checker: Knows the function's checkout and options.
+        files_in_key: The paths that the call's key already covers.
 
     Attributes:
-        caveats: The warnings about files that cannot be tracked, once `inputs` has returned.
+        caveats: The warnings about files that cannot be tracked, once `collect_inputs` has run.
     """
 
     def __init__(
-        self, watch: Watch, names: CallStrings, input_checker: InputChecker, keyed: Collection[str]
+        self,
+        watch: Watch,
+        strings: CallStrings,
+        checker: InputChecker,
+        files_in_key: Collection[str],
     ) -> None:
         self._watch = watch
-        self._names = names
-        self._input_checker = input_checker
-        self._rules = FileRules(watch, names, input_checker.project, keyed)
+        self._strings = strings
+        self._checker = checker
+        self._rules = FileRules(watch, strings, checker.project, files_in_key)
         self._files = self._rules.files
-        self._real = self._rules.path_of
-        self._absolute = watch.absolute
-        self._states: dict[str, bytes] = {}
+        self._path_of = self._rules.changes.path_of
+        self._file_states: dict[str, bytes] = {}  # by absolute name
         self.caveats: list[Caveat] = []
 
-    def inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
+    def collect_inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the run's inputs with their states. This reads files.
 
         Args:
-            result: What the function has returned, which may name output files.
+            result: What the function returned, which may name output files.
             items: The items of a batch; empty for a single call.
 
         Returns:
             One tuple for each item, or a single tuple for a single call.
 
         Raises:
-            SerializationError: An input has changed during the run, or cannot be checked.
+            SerializationError: An input changed during the run, or cannot be checked.
         """
         try:
-            return self._inputs(result, items)
-        except (OSError, ValueError) as error:  # as without a working directory
+            self._rules.apply(result)
+            if self._files:
+                self._read_file_states()
+            self.caveats += self._find_caveats()
+            return self._inputs_by_item(items)
+        except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
 
-    def _inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
-        self._rules.apply(result)
-        self._read_states()
-        self.caveats += self._caveats()
-        others = list(self._other_inputs())
-        inputs = {path: self._inputs_of_file(path) for path in sorted(self._files)}
-        return [
-            (*chain.from_iterable(map(inputs.__getitem__, paths)), *others)
-            for paths in self._files_by_item(items)
-        ]
+    def states(self) -> InputStates:
+        """Return the state of each input file and variable, once `collect_inputs` has run."""
+        states = InputStates(seen={}, guessed={})
+        for path, file in self._files.items():
+            if file.kind is Kind.OUTPUT:
+                continue
+            is_seen = file.kind is Kind.FILE and path in self._watch.read
+            target = states.seen if is_seen else states.guessed
+            state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
+            target[InputId(file.kind, path, file.pattern)] = state
 
-    def _read_states(self) -> None:
-        hashed = (self._absolute(file.name) for file in self._files.values() if file.kind in HASHED)
-        self._states = files.read_states(hashed)
+        for name, value in self._variables.items():
+            target = states.seen if name in self._watch.variables else states.guessed
+            target[InputId(Kind.VARIABLE, name)] = environment.value_digest(value)
+        return states
+
+    def secrets(self) -> dict[str, str]:
+        """Return the secret environment variables that the run or its libraries read.
+
+        Those that the run set itself are omitted.
+        """
+        values = {name: read.value for name, read in list(self._watch.variables.items())}
+        values |= self._variables
+        return {
+            name: value
+            for name, value in values.items()
+            if value and name not in self._watch.original_values and is_secret(name, value)
+        }
+
+    # --- files ----------------------------------------------------------------------------------
+
+    def _read_file_states(self) -> None:
+        """Read the current state of each file, and check that the run saw that same state."""
+        absolute = self._watch.absolute
+        to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
+        self._file_states = files.read_states(to_hash)
         for file in self._files.values():
             if file.kind not in HASHED:
-                self._states[self._absolute(file.name)] = self._state_of(file)
-        # Only now: a change between this test and the hashing would go into the trace.
+                self._file_states[absolute(file.name)] = self._read_state(file)
+
+        # This check must come last. Otherwise, a file could change between the check and the
+        # hashing, and the old result would be stored with the new hash.
         for path, file in self._files.items():
-            if file.kind in (Kind.FILE, Kind.SIZE_AND_TIME) and self._rules.has_changed(path):
+            is_input = file.kind in (Kind.FILE, Kind.SIZE_AND_TIME)
+            if is_input and self._rules.changes.has_changed(path):
                 raise SerializationError(
                     f"the file {file.name} changed while it was running; if that cannot change the "
                     f"result, pass untracked=[{os_path.basename(file.name)!r}]"
                 )
 
-    def seen(self) -> dict[str, bytes]:
-        """Return the state of each file and environment variable that the run was seen to read."""
-        return {thing: state for thing, state in self._all_states() if self._is_seen(thing)}
-
-    def guessed(self) -> dict[str, bytes]:
-        """Return the hash of each file or variable that the call names but was not seen to read.
-
-        Native code or another process may have read these without Python noticing.
-        """
-        return {thing: state for thing, state in self._all_states() if not self._is_seen(thing)}
-
-    def secrets(self) -> dict[str, str]:
-        """Return the secret variables that the run or its libraries have read, and not set."""
-        read = {name: seen.value for name, seen in list(self._watch.variables.items())}
-        return {
-            name: value
-            for name, value in (read | self._variables).items()
-            if value and name not in self._watch.replaced and is_secret(name, value)
-        }
-
-    def _all_states(self) -> Iterator[tuple[str, bytes]]:
-        for path, file in self._files.items():
-            if file.kind is not Kind.OUTPUT:
-                # Two runs may check one path in different ways, whose states cannot be compared.
-                thing = path if file.kind is Kind.FILE else f"{file.kind} {path} {file.pattern}"
-                yield thing, self._states.get(self._absolute(file.name), ABSENT)
-        for name, value in self._variables.items():
-            yield name, environment.value_digest(value)
-
-    def _is_seen(self, thing: str) -> bool:
-        return thing in self._watch.read or thing in self._watch.variables
-
-    def _files_by_item(self, items: Sequence[Any]) -> list[list[str]]:
-        """Return the real paths of the files that each item of a batch depends on.
-
-        If every item names some files, an item does not depend on the files that only other items
-        name, nor on further files that match the same f-string or directory. Without this, an edit
-        of one file would recompute the whole batch.
-        """
-        by_name = defaultdict[str, set[str]](set)
-        if not items:
-            return [sorted(self._files)]
-        for path, file in self._files.items():
-            if not self._names.is_in_code(file.name):
-                for name in _names_of_file(file):
-                    by_name[name].add(path)
-        names = (map(os_path.basename, strings_in(item)) for item in items if by_name)
-        owned = [{path for name in own for path in by_name[name]} for own in names]
-        if not (owned and all(owned)):
-            return [sorted(self._files)] * len(items)
-        named = set[str]().union(*owned)
-        groups = {self._files[path].group for path in named} - {None}
-        shared = {path for path, file in self._files.items() if file.group not in groups} - named
-        return [sorted(shared | paths) for paths in owned]
-
-    def _state_of(self, file: File) -> bytes:
-        wanted = _input(file.kind, Root.NONE, self._absolute(file.name), file.pattern, ())
-        (state,) = self._input_checker.states([wanted])
+    def _read_state(self, file: FileInput) -> bytes:
+        wanted = _make_input(file.kind, self._watch.absolute(file.name), pattern=file.pattern)
+        (state,) = self._checker.read_states([wanted])
         if state is None:
             raise SerializationError(f"the {wanted.label} cannot be checked")
         return state
 
-    # --- warnings -------------------------------------------------------------------------------
+    def _inputs_by_item(self, items: Sequence[Any]) -> list[tuple[Input, ...]]:
+        """Return the inputs of each item of a batch, or of the call if there are no items."""
+        shared_inputs = [*self._link_inputs(), *self._listing_inputs(), *self._variable_inputs()]
+        inputs_by_path = {path: self._file_inputs(file) for path, file in self._files.items()}
 
-    def _caveats(self) -> Iterator[Caveat]:
-        limit = f"more than {files.MAX_FILES:,} files"
-        for name in sorted(self._rules.too_large):
-            what = f"will not notice all changes in {{}}, which has {limit}"
-            yield Caveat(what, name, _LIST_A_MARKER)
-        if self._watch.is_incomplete and not self._rules.too_large:
-            what = f"uses {limit}, and will not notice changes of the rest"
-            yield Caveat(what, remedy=_LIST_A_MARKER)
-        for name in islice(self._named_in_files(), 1):
-            what = "will not notice changes of {}, whose name it gets from another file"
-            yield Caveat(what, name, "If it reads that file, list it in depends_on=")
+        all_inputs = []
+        for paths in self._paths_by_item(items):
+            inputs = []
+            for path in paths:
+                inputs += inputs_by_path[path]
+            all_inputs.append((*inputs, *shared_inputs))
+        return all_inputs
 
-    def _named_in_files(self) -> Iterator[str]:
-        """Yield the files that a native reader has probably read, since its settings name them."""
-        if _NATIVE_READERS.isdisjoint(self._names.libraries) and not self._watch.has_workers:
-            return
-        opened = self._rules.only_opened()
-        for word in sorted({word for path in opened[:MAX_SETTINGS] for word in _paths_in(path)}):
-            name = next(Listing.from_glob(word, "").scan(), "") if "*" in word else word
-            if os_path.exists(name) and is_specific(name) and self._rules.has_overlooked(name):
-                yield word
+    def _file_inputs(self, file: FileInput) -> list[Input]:
+        current_state = self._file_states[self._watch.absolute(file.name)]
+        states = [current_state, *file.other_valid_states]
+        return self._portable_inputs(file.kind, file.name, states, pattern=file.pattern)
 
-    # --- links ----------------------------------------------------------------------------------
+    def _listing_inputs(self) -> Iterator[Input]:
+        for listing, names in self._rules.listings.items():
+            states = [digest_of(names)]
+            if self._rules.changes.is_in_new_directory(self._path_of(listing.directory)):
+                states.append(digest_of([]))  # If it is missing, the run would create it again.
+            yield from self._portable_inputs(
+                Kind.LISTING, listing.directory, states, pattern=listing.pattern
+            )
 
-    def _resolved_links(self) -> list[str]:
-        """Return the symbolic links that the call has resolved, such as ``data`` or ``latest``.
+    def _portable_inputs(
+        self, kind: Kind, name: str, states: Sequence[bytes], pattern: str = ""
+    ) -> list[Input]:
+        """Return an input for each place where a run in another checkout would look for a path."""
+        state_if_missing = digest_of([]) if kind is Kind.LISTING else ABSENT
+
+        inputs = []
+        for location in self._relocator.locations_of(name):
+            valid_states = states if location.is_required else [*states, state_if_missing]
+            inputs.append(
+                _make_input(kind, location.name, valid_states, root=location.root, pattern=pattern)
+            )
+        return inputs
+
+    @cached_property
+    def _relocator(self) -> Relocator:
+        return Relocator(self._watch, self._strings, self._checker)
+
+    # --- the items of a batch -------------------------------------------------------------------
+
+    def _paths_by_item(self, items: Sequence[Any]) -> list[list[str]]:
+        """Return the paths of the files that each item of a batch depends on.
+
+        If every item names some files, an item does not depend on the files that only other items
+        name. Without this, an edit of one file would recompute the whole batch.
+        """
+        all_paths = sorted(self._files)
+        if not items:
+            return [all_paths]
+
+        paths_named_by_item = self._find_paths_named_by_items(items)
+        if paths_named_by_item is None:
+            return [all_paths] * len(items)
+
+        # Other files from the same f-string or directory belong to items outside this batch.
+        item_paths = {path for paths in paths_named_by_item for path in paths}
+        item_groups = {self._files[path].group for path in item_paths} - {None}
+        shared_paths = {
+            path
+            for path, file in self._files.items()
+            if path not in item_paths and file.group not in item_groups
+        }
+        return [sorted(shared_paths | paths) for paths in paths_named_by_item]
+
+    def _find_paths_named_by_items(self, items: Sequence[Any]) -> list[set[str]] | None:
+        """Return the input files that each item refers to, or None if some item refers to none."""
+        paths_by_alias = defaultdict[str, set[str]](set)
+        for path, file in self._files.items():
+            if not self._strings.is_named_in_code(file.name):
+                for alias in _aliases_of(file):
+                    paths_by_alias[alias].add(path)
+        if not paths_by_alias:
+            return None
+
+        paths_by_item = []
+        for item in items:
+            aliases = [os_path.basename(text) for text in strings_in(item)]
+            paths = {path for alias in aliases for path in paths_by_alias[alias]}
+            if not paths:
+                return None
+            paths_by_item.append(paths)
+        return paths_by_item
+
+    # --- symbolic links -------------------------------------------------------------------------
+
+    def _link_inputs(self) -> Iterator[Input]:
+        """Yield the symbolic links that the call resolved, such as ``data`` or ``latest``.
 
         The call's files are then recorded under the link's target, so a later hit must check that
-        the link still points there. Libraries resolve many links of their own, which are returned
-        only if the call names and uses them.
+        the link still points there.
         """
-        found = {link for name in [*self._watch.lookups["link"]] for link in self._links_in(name)}
+        links = set[str]()
+        for name in list(self._watch.resolved_links):
+            links.update(self._links_along(name))
         if self._files or self._rules.listings:
-            named = chain(self._names.places, self._rules.named, self._rules.listed_names())
-            if links := {link for name in named for link in self._links_in(name)}:
-                used = [file.name for file in self._files.values()]
-                used += (listing.directory for listing in self._rules.listings)
-                above = {path for name in used for path in files.upwards(self._absolute(name))}
-                found.update(link for link in links if self._real(link) in above)
-        return sorted(found)
+            links |= self._links_that_libraries_may_resolve()
 
-    def _links_in(self, name: str) -> Iterator[str]:
+        for link in sorted(links):
+            state = self._read_state(FileInput(link, Kind.LINK))
+            yield from self._portable_inputs(Kind.LINK, link, [state])
+
+    def _links_that_libraries_may_resolve(self) -> set[str]:
+        """Return the symbolic links that the call names, and whose targets contain its inputs.
+
+        Libraries also resolve many links of their own, which are irrelevant.
+        """
+        names = [*self._strings.named_directories, *self._rules.named, *self._rules.listed_names()]
+        links = {link for name in names for link in self._links_along(name)}
+        if not links:
+            return links
+
+        used_names = [file.name for file in self._files.values()]
+        used_names += [listing.directory for listing in self._rules.listings]
+        used_paths = set[str]()
+        for name in used_names:
+            used_paths.update(path_and_parents(self._watch.absolute(name)))
+        return {link for link in links if self._path_of(link) in used_paths}
+
+    def _links_along(self, name: str) -> Iterator[str]:
         """Yield the symbolic links among a path and its parents, except those above the project."""
-        for step in files.upwards(os_path.normpath(name)):
-            path = self._absolute(step)
-            if self._real(path) == path or not is_specific(path):
+        for candidate in path_and_parents(os_path.normpath(name)):
+            absolute_name = self._watch.absolute(candidate)
+            has_more_links = self._path_of(absolute_name) != absolute_name
+            if not has_more_links or not is_specific_path(absolute_name):
                 return
-            if os_path.islink(path) and not self._input_checker.project.startswith(f"{path}/"):
-                yield step
 
-    # --- the trace ------------------------------------------------------------------------------
+            is_above_project = self._checker.project.startswith(f"{absolute_name}/")
+            if os_path.islink(absolute_name) and not is_above_project:
+                yield candidate
 
-    def _inputs_of_file(self, path: str) -> list[Input]:
-        file = self._files[path]
-        state = self._states[self._absolute(file.name)]
-        return list(self._located(file.kind, file.name, file.pattern, state, file.also))
+    # --- variables ------------------------------------------------------------------------------
 
-    def _other_inputs(self) -> Iterator[Input]:
-        for link in self._resolved_links():
-            state = self._state_of(File(link, kind=Kind.LINK))
-            yield from self._located(Kind.LINK, link, "", state, ())
-        for listing, names in self._rules.listings.items():
-            is_made = self._rules.is_made(self._real(listing.directory))
-            also = [digest_of([])] if is_made else []  # the run would make it again
-            yield from self._located(Kind.LISTING, *listing, digest_of(names), also)
+    def _variable_inputs(self) -> Iterator[Input]:
+        """Yield the globals and the environment variables that a hit has to check."""
         for name, hashes in sorted(self._watch.globals.items()):
-            yield _input(Kind.GLOBAL, Root.NONE, name, "", hashes)
+            yield _make_input(Kind.GLOBAL, name, hashes)
+
         for name, value in sorted(self._variables.items()):
-            # The run may have set the variable itself, as `load_dotenv` does.
-            values = (value, self._watch.replaced.get(name, value))
             if not is_secret(name, value):
-                states = map(environment.value_digest, values)
-                yield _input(Kind.VARIABLE, Root.NONE, name, "", states)
-        if self._watch.copied is not None:
-            now = self._input_checker.read_settings()
-            earlier = now | {name: old for name, old in self._watch.replaced.items() if name in now}
-            before = {name: value for name, value in earlier.items() if value is not None}
-            yield _input(Kind.SETTINGS, Root.NONE, "", "", map(settings_digest, (now, before)))
+                # If the run set the variable, as `load_dotenv` does, both values are valid.
+                original = self._watch.original_values.get(name, value)
+                states = [environment.value_digest(value), environment.value_digest(original)]
+                yield _make_input(Kind.VARIABLE, name, states)
+
+        if self._watch.has_iterated_environment:
+            yield self._settings_input()
+
+    def _settings_input(self) -> Input:
+        """Return one input for the variables that the code may take from a copy of `os.environ`.
+
+        It accepts their values both from after the run and from before the run changed any.
+        """
+        current = self._checker.read_settings()
+        original = {}
+        for name, value in current.items():
+            original_value = self._watch.original_values.get(name, value)
+            if original_value is not None:
+                original[name] = original_value
+
+        states = [environment.settings_digest(current), environment.settings_digest(original)]
+        return _make_input(Kind.SETTINGS, name="", states=states)
 
     @cached_property
     def _variables(self) -> dict[str, str | None]:
-        """The values of the environment variables that the user's code has read or names.
+        """The values of the environment variables that the result depends on.
 
-        A variable that is only named may have been read by a library, a worker, or a helper that
-        caches its result.
+        Libraries read dozens of variables that differ in each shell. So their reads matter only if
+        the variable selects a service, or if the call mentions it.
         """
-        seen = dict(self._watch.variables)
-        found = {
-            name: variable.value
-            for name, variable in seen.items()
-            if variable.reader is Reader.USER or environment.selects_service(name)
-            if name not in environment.OF_TEMPFILE
-        }
-        uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
-        if uses_any or len(found) < len(seen):
-            for name in self._names.possible_variables():
-                if name in seen:
-                    found[name] = seen[name].value
-                elif uses_any and name in self._names.texts and environment.may_be_setting(name):
-                    found[name] = os.environ.get(name)
-        return {name: found[name] for name in found if not self._watch.leaves_out(f"env:{name}")}
+        reads = dict(self._watch.variables)
+        values = {}
+        for name, read in reads.items():
+            is_relevant = read.caller is Caller.USER or environment.selects_service(name)
+            if is_relevant and name not in environment.READ_BY_TEMPFILE:
+                values[name] = read.value
 
-    def _located(
-        self, kind: Kind, name: str, pattern: str, state: bytes, also: Sequence[bytes]
-    ) -> Iterator[Input]:
-        """Yield an input for each place where a run in another checkout would look for a path.
+        uses_environment = not _ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
+        has_skipped_reads = len(values) < len(reads)
+        if uses_environment or has_skipped_reads:
+            for name in self._strings.possible_variables():
+                if name in reads:
+                    values[name] = reads[name].value
+                elif uses_environment and self._is_named_setting(name):
+                    # A worker, or a helper that has cached its result, may have read it unseen.
+                    values[name] = os.environ.get(name)
 
-        Libraries make paths absolute, so one below the working directory may have been relative.
-        It is then checked in both places, and need not exist in the less likely one.
-        """
-        strict = [state, *also]
-        lenient = [*strict, digest_of([]) if kind is Kind.LISTING else ABSENT]
-        root, rest = self._rooted(name)
-        is_fixed = not os_path.isabs(name) or name.startswith(self._fixed_starts)
-        relative = "" if is_fixed else os_path.relpath(name, self._watch.directory or "/")
-        if is_fixed:
-            yield _input(kind, Root.NONE, name, pattern, strict)
-        elif relative.partition("/")[0] not in self._first_segments:
-            yield _input(kind, root, rest, pattern, strict)
-        elif root is Root.PROJECT:
-            yield _input(kind, root, rest, pattern, strict)
-            yield _input(kind, Root.NONE, relative, pattern, lenient)
-        else:
-            yield _input(kind, Root.NONE, relative, pattern, strict)
-            yield _input(kind, root, rest, pattern, lenient)
-        # A path outside the project may have been built from one inside:
-        # 1. /a/project/train.py reads `Path(__file__).parents[1] / "data.csv"`, so /a/data.csv.
-        # 2. The same script in /b/project has the same key, but would read /b/data.csv.
-        # 3. If only /a/data.csv were checked, it would get the result for that file.
-        project = self._input_checker.project
-        is_outside = project and os_path.isabs(name) and root is not Root.PROJECT
-        may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
-        if is_outside and may_move:
-            beside = os_path.relpath(name, project)
-            # If the code spells the first step down, a colleague who has nothing there must miss.
-            first_step = next((step for step in beside.split("/") if step != os.pardir), "")
-            is_of_home = root is Root.HOME and self._names.uses_home
-            is_meant = not (is_fixed or is_of_home) and first_step in self._segments
-            yield _input(kind, Root.PROJECT, beside, pattern, strict if is_meant else lenient)
+        is_excluded = self._watch.exclusions.excludes_variable
+        return {name: value for name, value in values.items() if not is_excluded(name)}
 
-    def _rooted(self, path: str) -> tuple[Root, str]:
-        for root, start in self._roots:
-            if len(start) > 1 and f"{path}/".startswith(start):
-                return root, path[len(start) :]
-        return Root.NONE, path
+    def _is_named_setting(self, name: str) -> bool:
+        return name in self._strings.all_strings and environment.may_be_setting(name)
 
-    @cached_property
-    def _roots(self) -> list[tuple[Root, str]]:
-        project, home = map(self._input_checker.start_of, (Root.PROJECT, Root.HOME))
-        resolved = project and os_path.join(self._real(project), "")
-        return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
+    # --- warnings -------------------------------------------------------------------------------
 
-    @cached_property
-    def _paths_in_project(self) -> set[str]:
-        project = self._input_checker.project
-        return {path for path in self._names.paths if project and f"{path}/".startswith(project)}
+    def _find_caveats(self) -> Iterator[Caveat]:
+        """Yield a warning for each group of files whose changes would go unnoticed."""
+        limit = f"more than {files.MAX_FILES:,} files"
+        for folder in sorted(self._rules.too_large):
+            what = f"will not notice all changes in {{}}, which has {limit}"
+            yield Caveat(what, folder, _LIST_A_MARKER)
 
-    @cached_property
-    def _has_own_start(self) -> bool:
-        """Whether the code has an absolute path in the project to build others from."""
-        return bool(self._paths_in_project) or not OF_DIRECTORY.isdisjoint(self._names.words)
+        if self._watch.is_incomplete and not self._rules.too_large:
+            what = f"uses {limit}, and will not notice changes of the rest"
+            yield Caveat(what, remedy=_LIST_A_MARKER)
 
-    @cached_property
-    def _fixed_starts(self) -> tuple[str, ...]:
-        """The absolute paths that the key holds as they are, so that they mean the same to all."""
-        texts = {*self._names.texts, *self._names.paths} - self._paths_in_project
-        starts = (re.split(r"[{*]", text)[0] for text in texts if os_path.isabs(text))
-        return tuple(start for start in starts if start.count("/") > 1)
+        overlooked_file = self._find_file_named_in_settings()
+        if overlooked_file is not None:
+            what = "will not notice changes of {}, whose name it gets from another file"
+            yield Caveat(what, overlooked_file, "If it reads that file, list it in depends_on=")
 
-    @cached_property
-    def _first_segments(self) -> set[str]:
-        paths = map(os_path.normpath, (*self._names.texts, *self._names.paths))
-        return {path.partition("/")[0] for path in paths} - {"", ".."}
+    def _find_file_named_in_settings(self) -> str | None:
+        """Return a file that a settings file names, and that native code probably read unseen."""
+        uses_native_reader = not _NATIVE_READERS.isdisjoint(self._strings.libraries)
+        if not (uses_native_reader or self._watch.has_workers):
+            return None
 
-    @cached_property
-    def _segments(self) -> set[str]:
-        return {segment for text in self._names.texts for segment in text.split("/")}
+        settings_files = self._rules.possible_settings_files()[:MAX_SETTINGS_FILES]
+        mentioned = {word for path in settings_files for word in _paths_mentioned_in(path)}
+
+        for word in sorted(mentioned):
+            name = word
+            if "*" in word:  # The first match stands for all of them.
+                name = next(Listing.from_glob(word, start="").iter_paths(), "")
+            if os_path.exists(name) and is_specific_path(name) and self._rules.is_overlooked(name):
+                return word
+        return None
 
 
-def _paths_in(path: str) -> list[str]:
-    """Return the words of a small text file that have the form of a path."""
+def _paths_mentioned_in(path: str) -> list[str]:
+    """Return the words of a small text file that look like paths or globs."""
     with suppress(OSError, ValueError):
-        if system.stat(path).st_size <= MAX_SETTINGS_BYTES:
-            with open(path, encoding="utf-8") as file:
-                words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
-            return list(filterfalse(is_remote, file_names_in(words)))[:MAX_SEARCHED]
+        if system.stat(path).st_size > MAX_SETTINGS_BYTES:
+            return []
+        with open(path, encoding="utf-8") as file:
+            # A word that begins with ``/*`` or ``**`` is a comment or Markdown, not a glob.
+            words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
+
+        local_names = [name for name in file_names_in(words) if not is_remote(name)]
+        return local_names[:MAX_SEARCHED]
     return []
 
 
-def _names_of_file(file: File) -> set[str]:
-    """Return the names by which an item may refer to a file: name, stem, number and folder."""
-    name = os_path.basename(file.name)
-    stem = name.partition(".")[0]
-    folder = os_path.basename(file.group.directory) if file.group else name
-    return {name, stem, folder, *(str(int(digits)) for digits in re.findall(r"[0-9]+$", stem))}
+def _aliases_of(file: FileInput) -> set[str]:
+    """Return the strings by which an item of a batch may refer to a file.
+
+    For ``scans/page_007.png``, those are "page_007.png", "page_007", "7", and possibly "scans".
+    """
+    base_name = os_path.basename(file.name)
+    stem = base_name.partition(".")[0]
+    aliases = {base_name, stem}
+
+    trailing_number = re.search(r"[0-9]+$", stem)
+    if trailing_number:
+        aliases.add(str(int(trailing_number[0])))
+    if file.group is not None:
+        aliases.add(os_path.basename(file.group.directory))
+    return aliases
 
 
-def _input(kind: Kind, root: Root, name: str, pattern: str, states: Iterable[bytes]) -> Input:
-    distinct = tuple(dict.fromkeys(state[:STATE_BYTES] for state in states))
-    return Input(kind, root, os.fsencode(name), os.fsencode(pattern), distinct)
+def _make_input(
+    kind: Kind,
+    name: str,
+    states: Iterable[bytes] = (),
+    *,
+    root: Root = Root.NONE,
+    pattern: str = "",
+) -> Input:
+    """Build an `Input` from text, with its states truncated and without duplicates."""
+    distinct_states = tuple(dict.fromkeys(state[:STATE_BYTES] for state in states))
+    return Input(kind, root, os.fsencode(name), os.fsencode(pattern), distinct_states)

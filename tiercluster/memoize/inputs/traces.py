@@ -1,8 +1,9 @@
-"""The trace of a cached result: the inputs that were read to compute it, and its warnings.
+"""Stores the files and variables that a cached result was computed from, and checks them later.
 
-A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
-hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
-runs, and its new result is stored beside the old one: see `variants`.
+The list of those inputs, together with the warnings of the run, is the result's *trace*. It is
+stored in the result's envelope, so a read gets both in one round trip. The result is a hit only if
+every input is as the run found it, as in ccache's direct mode. Otherwise the function runs, and its
+new result is stored beside the old one: see `variants`.
 
 See docs/design/inputs.md#traces.
 """
@@ -39,43 +40,43 @@ from .depends_on import UncheckableInput
 from .files import Listing
 from .folders import Folder
 from .value_strings import strings_in
-from .watching import Reader, Watch, is_watched, watches_of_file, watches_of_variable
+from .watching import Caller, Watch, is_watched, watches_of_file, watches_of_variable
 
 STATE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
 MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
-MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
+MAX_UNCOMPRESSED_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # CBOR items in a trace; an input takes about seven
 MAX_CAVEATS: Final = 1000
 MAX_ADVISORIES: Final = 256
-MAX_KEPT: Final = 256  # traces that are kept in their parsed form
+MAX_CACHED_TRACES: Final = 256  # traces that are kept in their parsed form
 MAX_CACHED_TRACE_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
-SAMPLES: Final = 64  # sections of a large result that are searched for a path
+SAMPLE_COUNT: Final = 64  # sections of a large result that are searched for a path
 SAMPLE_BYTES: Final = 16 * 1024
 
 
 class Kind(StrEnum):
-    """What an input is; the value names it in explanations."""
+    """What an input is. The values are stored, and name the input in explanations."""
 
     FILE = "file"
-    OUTPUT = "output file"  # the run has written it
-    SIZE_AND_TIME = "size or time of the file"  # see `files.hash_size_and_time`
-    PRESENCE = "existence of"  # the run has only tested for the file
-    LINK = "target of the link"  # the run has resolved it
-    TREE = "files below"  # their names; see `Folder.state`
+    OUTPUT = "output file"  # the run wrote it
+    SIZE_AND_TIME = "size or time of the file"  # its contents are too costly to hash
+    PRESENCE = "existence of"  # the run only tested for the file
+    LINK = "target of the link"  # the run resolved it
+    TREE = "files below"  # their names; see `Folder.hash_names`
     LISTING = "list of"
-    GLOBAL = "global"  # that a plugin reads; see `DefaultKeys.note_globals`
+    GLOBAL = "global"  # that a plugin reads; see `calls.plugins`
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
-    DOUBLE = "presence of"  # see `doubles`
-    UNTRACKED = "option untracked"  # a pattern of that option which has excluded an input
+    DOUBLE = "presence of"  # a test double; see `doubles`
+    UNTRACKED = "option untracked"  # a pattern of that option which excluded an input
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
     LIBRARY = "library"  # this and the next are `advisories`
     SECRET = "secret"
 
 
-HASHED: Final = (Kind.FILE, Kind.OUTPUT)
+HASHED: Final = (Kind.FILE, Kind.OUTPUT)  # checked by a hash of their contents
 ON_DISK: Final = frozenset(
     (*HASHED, Kind.SIZE_AND_TIME, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
 )
@@ -89,6 +90,17 @@ class Root(StrEnum):
     HOME = "~"
 
 
+class InputId(NamedTuple):
+    """Identifies an input within this process, so that the states in two runs can be compared.
+
+    The ``name`` of a file is its absolute path. The other fields are as in `Input`.
+    """
+
+    kind: Kind
+    name: str
+    pattern: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class Input:
     """A file, environment variable or other external thing that a cached result depends on.
@@ -97,8 +109,8 @@ class Input:
         kind: What is checked.
         root: The directory that a path is relative to.
         name: A path, or the name of a variable or library, encoded by `os.fsencode`.
-        pattern: The glob of a `Listing`, the kinds of files that count in a `Folder`,
-            the distributions of a library, or the owner of a secret.
+        pattern: The glob of a `Listing`, the file types that matter in a `Folder`, the
+            distributions of a library, or the owner of a secret.
         states: The truncated hashes with which the result is still valid.
         version: A library's version, for messages.
     """
@@ -117,7 +129,8 @@ class Input:
     @property
     def option(self) -> str:
         """The string that selects this library or variable in the ``untracked`` option."""
-        return f"{'package' if self.kind is Kind.LIBRARY else 'env'}:{os.fsdecode(self.name)}"
+        prefix = "package" if self.kind is Kind.LIBRARY else "env"
+        return f"{prefix}:{os.fsdecode(self.name)}"
 
     @property
     def change(self) -> str:
@@ -128,6 +141,7 @@ class Input:
 
     @property
     def label(self) -> str:
+        """The input's name in messages, such as "file ./data/sales.csv"."""
         name = os_path.join(self.root, os.fsdecode(self.name))
         if self.kind is Kind.LISTING:
             name = os_path.join(name, os.fsdecode(self.pattern))
@@ -135,29 +149,30 @@ class Input:
 
 
 def version_input(kind: Kind, package: str) -> Input:
-    """Return the present version of a library, or of `PYTHON`, as an input."""
+    """Return an input that holds the current version of a library, or of `PYTHON`."""
     version = library_version(package)
-    texts = {str(version)}
-    if kind is Kind.LIBRARY:  # a reader may not have imported it
-        texts.add(version.installed)
-    states = tuple(digest_of(text)[:STATE_BYTES] for text in sorted(texts))
-    distributions = os.fsencode(version.distributions)
-    return Input(kind, Root.NONE, os.fsencode(package), distributions, states, str(version))
+    valid_versions = {str(version)}
+    if kind is Kind.LIBRARY:
+        # A reader that has not imported the library knows only the version that pip reports.
+        valid_versions.add(version.installed)
 
-
-def double_inputs() -> tuple[Input, ...]:
-    """Return the test doubles that are in place, as inputs."""
-    names = map(os.fsencode, sorted(doubles.in_place()))
-    return tuple(
-        DEFAULT_CHECKER.with_current_state(Input(Kind.DOUBLE, Root.NONE, name)) for name in names
+    return Input(
+        kind=kind,
+        root=Root.NONE,
+        name=os.fsencode(package),
+        pattern=os.fsencode(version.distributions),
+        states=tuple(digest_of(text)[:STATE_BYTES] for text in sorted(valid_versions)),
+        version=str(version),
     )
 
 
-def _can_import(package: str) -> bool:
-    """Import a library that a pickle needs anyway, so that its loaded version is compared."""
-    with suppress(Exception):  # raised by the library
-        return package == PYTHON or bool(import_module(package))
-    return False
+def double_inputs() -> tuple[Input, ...]:
+    """Return an input for each mock or other test double that is in place."""
+    inputs = []
+    for name in sorted(doubles.in_place()):
+        double = Input(Kind.DOUBLE, Root.NONE, os.fsencode(name))
+        inputs.append(DEFAULT_CHECKER.with_current_state(double))
+    return tuple(inputs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +181,7 @@ class Trace:
 
     Attributes:
         inputs: A change of any of these makes the result a miss.
-        caveats: The warnings that the call has caused, which each cache hit repeats.
+        caveats: The warnings that the call caused, which each cache hit repeats.
         place: A hash of the host, checkout and working directory of the call, if it has inputs.
         advisories: The libraries and secrets whose change causes a warning, but no miss.
     """
@@ -189,48 +204,46 @@ class Trace:
     def pack(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.
 
-        A trace is stored with a cached result, and lists the files and environment variables that
-        were read to compute it.
-
         Raises:
             SerializationError: The trace is too large to store.
         """
         if not (self.inputs or self.caveats or self.advisories):
             return b""
-        plain = codec.dumps(codec.to_plain(self))
-        data = zlib.compress(plain)
-        if len(data) + SIGNATURE_BYTES > MAX_TRACE_BYTES or len(plain) > MAX_PLAIN_BYTES:
+
+        serialized = codec.dumps(codec.to_plain(self))
+        compressed = zlib.compress(serialized)
+        stored_size = len(compressed) + SIGNATURE_BYTES
+        if stored_size > MAX_TRACE_BYTES or len(serialized) > MAX_UNCOMPRESSED_BYTES:
             raise SerializationError(
                 f"the names of its {len(self.inputs):,} inputs are too long to be stored; list "
                 "their directory in untracked=, and a file that changes with them in depends_on="
             )
-        return data
+        return compressed
 
 
 def unpack_trace(data: bytes) -> Trace | None:
-    """Parse a packed trace; None if it is malformed or from another release.
-
-    A trace is stored with a cached result, and lists the files and environment variables that were
-    read to compute it.
-    """
-    return _kept(data) if len(data) <= MAX_CACHED_TRACE_BYTES else _parsed(data)
+    """Parse the output of `Trace.pack`. Return None if it is malformed or from another release."""
+    if len(data) <= MAX_CACHED_TRACE_BYTES:
+        return _parse_with_cache(data)
+    return _parse(data)
 
 
-def _parsed(data: bytes) -> Trace | None:
+def _parse(data: bytes) -> Trace | None:
     try:
-        plain = zlib.decompressobj().decompress(data, MAX_PLAIN_BYTES)
-        return codec.from_plain(Trace, codec.loads(plain, MAX_PLAIN_BYTES, MAX_ITEMS))
+        serialized = zlib.decompressobj().decompress(data, MAX_UNCOMPRESSED_BYTES)
+        return codec.from_plain(Trace, codec.loads(serialized, MAX_UNCOMPRESSED_BYTES, MAX_ITEMS))
     except (ValueError, zlib.error):
         return None
 
 
-_kept = lru_cache(MAX_KEPT)(_parsed)
+_parse_with_cache = lru_cache(MAX_CACHED_TRACES)(_parse)
 
 
-@lru_cache(2)  # the items of a batch mostly have the same, and each is extended at most twice
-def _extended(data: bytes, inputs: tuple[Input, ...], place: bytes) -> bytes:
+# The items of a batch mostly share one trace, and each trace is extended at most twice.
+@lru_cache(2)
+def _repack_with_inputs(data: bytes, inputs: tuple[Input, ...], location_hash: bytes) -> bytes:
     trace = unpack_trace(data) or Trace()
-    return replace(trace, inputs=(*trace.inputs, *inputs), place=place).pack()
+    return replace(trace, inputs=(*trace.inputs, *inputs), place=location_hash).pack()
 
 
 class InputChecker(NamedTuple):
@@ -239,241 +252,300 @@ class InputChecker(NamedTuple):
     Attributes:
         project: The directory of the function's checkout with a final slash, or empty.
         untracked: The patterns in the function's ``untracked`` option.
-        settings: Returns the environment variables that the function's code names.
-        of_global: Returns the hash of the variable ``module.name``.
-        secret: Returns the present state of a secret, or None if that is unknown.
+        read_settings: Returns the environment variables that the function's code names.
+        hash_global: Returns the hash of the variable ``module.name``.
+        hash_secret: Returns the current state of a secret, or None if that is unknown.
     """
 
     project: str
     untracked: Collection[str]
     read_settings: Callable[[], dict[str, str]]
-    of_global: Callable[[str], bytes | None] = lambda _: None
+    hash_global: Callable[[str], bytes | None] = lambda _: None
     hash_secret: Callable[[Input], bytes | None] = lambda _: None
+
+    # --- the location of the checkout -----------------------------------------------------------
 
     def location_hash(self) -> bytes:
         """Return a hash of the host, checkout and working directory, which tells writers apart."""
-        directories = map(os.fsencode, (self.project, files.working_directory()))
-        return digest_of([host_name(), *directories])[:STATE_BYTES]
+        project = os.fsencode(self.project)
+        working_directory = os.fsencode(files.working_directory())
+        return digest_of([host_name(), project, working_directory])[:STATE_BYTES]
 
     def private_path_prefixes(self) -> frozenset[str]:
-        """Return the path prefixes that are specific to this user or checkout of the project.
-
-        Those are the paths in the home, in the checkout, and in the directories beside or above
-        the checkout. A directory just below the root, such as /mnt, is taken to be common to all,
-        unless the checkout is directly in it.
-        """
-        return _own_starts(self.project, self.start_of(Root.HOME))
+        """Return the path prefixes that are specific to this user or checkout of the project."""
+        return _private_path_prefixes(self.project, self.directory_of(Root.HOME))
 
     def tie_to_checkout(self, data: bytes) -> bytes:
-        """Add the checkout's location to a result's serialized inputs, so other checkouts miss.
+        """Add the checkout's location to a packed trace, so that other checkouts miss.
 
         This is for a result that contains a path in the checkout. Cache keys have such paths in
         relative form, so a colleague would otherwise get the result, and go on to use the files of
         this checkout.
         """
-        return self.add_inputs(
-            data, (self.with_current_state(Input(Kind.CHECKOUT, Root.NONE, b"")),)
-        )
+        location = self.with_current_state(Input(Kind.CHECKOUT, Root.NONE, name=b""))
+        return self.add_inputs(data, (location,))
 
     def add_inputs(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
-        """Add inputs to a serialized trace, which may be empty, and serialize it again.
+        """Add inputs to a packed trace, which may be empty, and pack it again."""
+        return _repack_with_inputs(data, inputs, self.location_hash())
 
-        A trace is stored with a cached result, and lists the files and environment variables that
-        were read to compute it.
+    def path_of(self, recorded: Input) -> str:
+        """Return the path of a recorded file or directory in this checkout."""
+        if recorded.root is Root.NONE:
+            return os.fsdecode(recorded.name)
+        return self.directory_of(recorded.root) + os.fsdecode(recorded.name)
+
+    def directory_of(self, root: Root) -> str:
+        """Return the project's or the user's home directory, with a final slash."""
+        return self.project if root is Root.PROJECT else os_path.expanduser("~/")
+
+    # --- the option ``untracked`` ---------------------------------------------------------------
+
+    def pattern_for_path(self, path: str) -> str | None:
+        """Return the first pattern in ``untracked`` that excludes an absolute path, if any."""
+        matching = [pattern for pattern in self.untracked if self._matches_path(path, pattern)]
+        return min(matching, default=None)
+
+    def pattern_for_variable(self, name: str) -> str | None:
+        """Return the first pattern in ``untracked`` that excludes an environment variable, if any.
+
+        The pattern may be written with or without the prefix ``env:``.
         """
-        return _extended(data, inputs, self.location_hash())
+        matching = [
+            pattern
+            for pattern in self.untracked
+            if fnmatchcase(f"env:{name}", pattern) or fnmatchcase(name, pattern)
+        ]
+        return min(matching, default=None)
 
-    def untracked_by(self, thing: str) -> str:
-        """Return the pattern in the ``untracked`` option that excludes an input; else empty.
+    def _matches_path(self, path: str, pattern: str) -> bool:
+        """Return whether a pattern in ``untracked`` matches an absolute path.
 
-        ``thing`` is an absolute path, ``env:NAME`` or ``package:NAME``.
+        A pattern without a slash, such as ``*.log``, is compared with the file's name. Any other
+        pattern is relative to the working directory or the project, and covers everything below it.
         """
-        matching = (pattern for pattern in self.untracked if self._matches(thing, pattern))
-        return min(matching, default="")
-
-    def _matches(self, thing: str, pattern: str) -> bool:
-        if thing.startswith("package:"):
-            return fnmatchcase(thing, pattern)
-        if thing.startswith("env:"):
-            return fnmatchcase(thing, pattern) or fnmatchcase(thing.removeprefix("env:"), pattern)
         if "/" not in slashed(pattern):
-            return fnmatchcase(os_path.basename(thing), pattern)
-        starts = (files.working_directory(), self.project or "/")
-        wholes = (os_path.join(glob.escape(start), os_path.expanduser(pattern)) for start in starts)
-        return any(
-            fnmatchcase(thing, whole) or fnmatchcase(thing, f"{whole}/*")
-            for whole in map(os_path.normpath, wholes)
-        )
+            return fnmatchcase(os_path.basename(path), pattern)
+
+        for directory in (files.working_directory(), self.project or "/"):
+            joined = os_path.join(glob.escape(directory), os_path.expanduser(pattern))
+            absolute_pattern = os_path.normpath(joined)
+            if fnmatchcase(path, absolute_pattern) or fnmatchcase(path, f"{absolute_pattern}/*"):
+                return True
+        return False
+
+    def is_untracked(self, recorded: Input) -> bool:
+        """Return whether the function's ``untracked`` option excludes a recorded input.
+
+        The user may have extended the option since the result was stored.
+        """
+        if not self.untracked:
+            return False
+
+        if recorded.kind in ON_DISK:
+            return bool(self.pattern_for_path(os_path.abspath(self.path_of(recorded))))
+        if recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.SECRET):
+            return bool(self.pattern_for_variable(os.fsdecode(recorded.name)))
+        if recorded.kind is Kind.LIBRARY:
+            return any(fnmatchcase(recorded.option, pattern) for pattern in self.untracked)
+        return False
+
+    # --- the current states of inputs -----------------------------------------------------------
 
     def find_changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
         """Return the inputs that have changed since a cached result was computed.
 
         Args:
             inputs: The files, variables and other inputs that were recorded with the result.
-            if_unknown: Whether an input that cannot be checked counts as changed.
+            if_unknown: Whether to treat an input that cannot be checked as changed.
         """
-        return [
-            recorded
-            for recorded, state in zip(inputs, self.states(inputs), strict=True)
-            if (if_unknown if state is None else state not in recorded.states)
-            if not self.is_untracked(recorded)
-        ]
+        changed = []
+        for recorded, state in zip(inputs, self.read_states(inputs), strict=True):
+            has_changed = if_unknown if state is None else state not in recorded.states
+            if has_changed and not self.is_untracked(recorded):
+                changed.append(recorded)
+        return changed
 
     def with_current_state(self, wanted: Input) -> Input:
         """Return a copy of an input, such as a file, with the hash of its current state."""
-        (state,) = self.states([wanted])
+        (state,) = self.read_states([wanted])
         return replace(wanted, states=() if state is None else (state,))
 
-    def states(self, inputs: Sequence[Input]) -> list[bytes | None]:
-        """Return the present state of each input, or None if it is unknown. This reads files."""
-        hashes: dict[str, bytes] = {}
-        if paths := [self.path_of(file) for file in inputs if file.kind in HASHED]:
+    def read_states(self, inputs: Sequence[Input]) -> list[bytes | None]:
+        """Return the current state of each input, or None if it is unknown. This reads files."""
+        # All files are requested at once, so that they can be hashed in parallel.
+        paths = [self.path_of(wanted) for wanted in inputs if wanted.kind in HASHED]
+        file_hashes: dict[str, bytes] = {}
+        if paths:
             with suppress(UncheckableInput):
-                hashes = files.read_states(paths)  # together, since they are hashed in parallel
-        found = [self._state(wanted, hashes) for wanted in inputs]
-        return [state and state[:STATE_BYTES] for state in found]
+                file_hashes = files.read_states(paths)
 
-    def _state(self, wanted: Input, hashes: Mapping[str, bytes]) -> bytes | None:
+        states = [self._read_state(wanted, file_hashes) for wanted in inputs]
+        return [None if state is None else state[:STATE_BYTES] for state in states]
+
+    def _read_state(self, wanted: Input, file_hashes: Mapping[str, bytes]) -> bytes | None:
+        """Return the current state of one input, or None if it cannot be determined."""
         name = os.fsdecode(wanted.name)
         match wanted.kind:
             case Kind.FILE | Kind.OUTPUT:
-                state = hashes.get(self.path_of(wanted))
+                state = file_hashes.get(self.path_of(wanted))
             case Kind.SIZE_AND_TIME:
                 state = files.hash_size_and_time(self.path_of(wanted))
             case Kind.PRESENCE:
-                state = files.presence(self.path_of(wanted))
+                state = files.read_presence(self.path_of(wanted))
             case Kind.LINK:
-                state = self._target_of(self.path_of(wanted))
+                state = self._hash_link_target(self.path_of(wanted))
             case Kind.TREE:
-                folder = Folder(self.path_of(wanted), self.untracked_by)
-                state = folder.state(os.fsdecode(wanted.pattern).split())
+                folder = Folder(self.path_of(wanted), is_excluded=self.pattern_for_path)
+                state = folder.hash_names(file_types=os.fsdecode(wanted.pattern).split())
             case Kind.LISTING:
-                state = digest_of(self._listing(wanted).names())
+                state = digest_of(self._listing_of(wanted).names())
             case Kind.GLOBAL:
-                state = self.of_global(name)
+                state = self.hash_global(name)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:
-                state = settings_digest(self.read_settings())
+                state = environment.settings_digest(self.read_settings())
             case Kind.CHECKOUT:
-                state = digest_of([self.project, self.start_of(Root.HOME)])
+                state = digest_of([self.project, self.directory_of(Root.HOME)])
             case Kind.DOUBLE:
                 state = digest_of(name in doubles.in_place())
             case Kind.UNTRACKED:
                 state = digest_of(name in self.untracked)
             case Kind.PICKLED:
-                state = digest_of(wanted.present_version()) if _can_import(name) else None
+                # Loading the pickle will import the library anyway, so compare the loaded version.
+                state = digest_of(wanted.present_version()) if _try_import(name) else None
             case Kind.LIBRARY:
-                state = digest_of(version) if (version := wanted.present_version()) else None
+                version = wanted.present_version()
+                state = digest_of(version) if version else None
             case Kind.SECRET:
                 state = self.hash_secret(wanted)
             case _:
                 assert_never(wanted.kind)
         return state
 
-    def _target_of(self, link: str) -> bytes:
+    def _hash_link_target(self, link: str) -> bytes:
+        """Hash the path that a symbolic link resolves to, relative to the project if inside it."""
         if not os_path.lexists(link):
             return files.ABSENT
-        project = self.project and os_path.join(os_path.realpath(self.project), "")
-        return digest_of(portable_path(os_path.realpath(link), project))
 
-    def is_untracked(self, recorded: Input) -> bool:
-        """Return whether the function's ``untracked`` option now excludes a recorded input.
+        real_project = os_path.join(os_path.realpath(self.project), "") if self.project else ""
+        return digest_of(portable_path(os_path.realpath(link), real_project))
 
-        The user may have extended the option since the result was stored.
-        """
-        if not self.untracked:
-            return False
-        if recorded.kind in ON_DISK:
-            return bool(self.untracked_by(os_path.abspath(self.path_of(recorded))))
-        has_option = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.LIBRARY, Kind.SECRET)
-        return has_option and bool(self.untracked_by(recorded.option))
-
-    def path_of(self, recorded: Input) -> str:
-        if recorded.root is Root.NONE:
-            return os.fsdecode(recorded.name)
-        return self.start_of(recorded.root) + os.fsdecode(recorded.name)
-
-    def start_of(self, root: Root) -> str:
-        return self.project if root is Root.PROJECT else os_path.expanduser("~/")
-
-    def _listing(self, recorded: Input) -> Listing:
+    def _listing_of(self, recorded: Input) -> Listing:
         return Listing(self.path_of(recorded), os.fsdecode(recorded.pattern))
 
+    # --- nested cached calls --------------------------------------------------------------------
+
     def report_to_callers(self, inputs: Sequence[Input]) -> None:
-        """Report these inputs to the cached functions that are running around this call."""
+        """Record a result's inputs for the cached functions that are running around this call."""
         if not is_watched():
             return
+
         for recorded in inputs:
             name = self.path_of(recorded)
-            watches = watches_of_file if recorded.kind in ON_DISK else watches_of_variable
-            for watch in watches(name):
-                self._note(watch, recorded, name)
+            is_on_disk = recorded.kind in ON_DISK
+            watches = watches_of_file(name) if is_on_disk else watches_of_variable(name)
+            for watch in watches:
+                self._report_to(watch, recorded, name)
 
-    def _note(self, watch: Watch, recorded: Input, name: str) -> None:
+    def _report_to(self, watch: Watch, recorded: Input, name: str) -> None:
+        """Record a nested call's input in an outer function's watch, as if that had used it."""
         match recorded.kind:
             case Kind.FILE | Kind.SIZE_AND_TIME:
-                watch.note_read(name, Reader.USER)
+                watch.record_read(name, Caller.USER)
             case Kind.OUTPUT:
-                watch.note_write(name, Reader.USER)
-            case Kind.LINK | Kind.PRESENCE:
-                watch.note_lookup(name, "link" if recorded.kind is Kind.LINK else "present")
+                watch.record_write(name, Caller.USER)
+            case Kind.LINK:
+                watch.record_resolved_link(name)
+            case Kind.PRESENCE:
+                watch.record_existence_test(name)
             case Kind.TREE:
-                watch.note_folder(name, os.fsdecode(recorded.pattern))
+                watch.record_folder(name, file_types=os.fsdecode(recorded.pattern).split())
             case Kind.LISTING:
-                watch.note_listing(self._listing(recorded), Reader.USER)
+                watch.record_listing(self._listing_of(recorded), Caller.USER)
             case Kind.GLOBAL:
                 watch.globals[name] = recorded.states
             case Kind.VARIABLE:
-                watch.note_variable(name, os.environ.get(name), Reader.USER)
-            case Kind.SETTINGS:  # the call has iterated over `os.environ`
-                watch.copied = watch.copied or set()
-            case Kind.DOUBLE:  # each run lists them itself
-                pass
-            case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
-                pass
+                watch.record_variable(name, os.environ.get(name), Caller.USER)
+            case Kind.SETTINGS:
+                watch.has_iterated_environment = True
+            case Kind.DOUBLE | Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED:
+                pass  # The outer function determines these for its own result.
+            case Kind.LIBRARY | Kind.SECRET:
+                pass  # These are passed on by `record_advisories`.
             case _:
                 assert_never(recorded.kind)
 
 
-DEFAULT_CHECKER: Final = InputChecker("", frozenset(), dict)  # without a checkout or options
+# A checker for code that has neither a checkout nor options.
+DEFAULT_CHECKER: Final = InputChecker(project="", untracked=frozenset(), read_settings=dict)
 
 
-@lru_cache(MAX_KEPT)
-def _own_starts(project: str, home: str) -> frozenset[str]:
-    starts = {home}
+def _try_import(package: str) -> bool:
+    """Import a library, and return whether that succeeded. `PYTHON` is always available."""
+    if package == PYTHON:
+        return True
+    with suppress(Exception):  # raised by the library
+        return bool(import_module(package))
+    return False
+
+
+# --- results that contain paths -------------------------------------------------------------------
+
+
+@lru_cache(MAX_CACHED_TRACES)
+def _private_path_prefixes(project: str, home_directory: str) -> frozenset[str]:
+    """Return the prefixes of paths that would be different for another user or checkout.
+
+    Besides the home directory, that is the project with its neighbours: for a project in
+    ``/mnt/alice/shop``, the prefix is ``/mnt/alice/``. A top-level directory such as ``/mnt`` is
+    assumed to be shared, unless the project lies directly in it.
+    """
+    directories = {home_directory}
     if project:
         for path in (project, os_path.realpath(project)):
-            segments = path.rstrip("/").split("/")  # the first is empty, or a drive
-            starts.add("/".join(segments[: 3 if len(segments) > 3 else 2]) + "/")
-    return frozenset(text for start in starts - {"/"} for text in spellings_of(start))
+            drive, *segments = path.rstrip("/").split("/")  # The drive is empty except on Windows.
+            depth = 2 if len(segments) > 2 else 1
+            directories.add("/".join([drive, *segments[:depth], ""]))
+
+    directories.discard("/")
+    return frozenset(prefix for directory in directories for prefix in spellings_of(directory))
 
 
-def contains_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
-    """Return whether a result contains a path that begins with one of the prefixes ``starts``.
+def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
+    """Return whether a result contains a path that begins with one of the prefixes.
 
     This searches the strings in ``value``, and samples of its serialized form in ``buffers``.
     """
-    kind: type = type(value)
-    if not starts or (kind is class_named("numpy:ndarray") and value.dtype.kind == "f"):
-        return False  # searching an array of floats would take as long as writing it
-    if any(start in text or text == start[:-1] for text in strings_in(value) for start in starts):
-        return True
-    return any(start in sample for sample in _samples(buffers) for start in _encoded(starts))
+    if not prefixes:
+        return False
+    value_type: type = type(value)
+    if value_type is class_named("numpy:ndarray") and value.dtype.kind == "f":
+        return False  # Searching an array of floats would take as long as writing it.
+
+    for text in strings_in(value):
+        for prefix in prefixes:
+            # The text may also be the directory itself, without the final slash.
+            if prefix in text or text == prefix[:-1]:
+                return True
+
+    encoded_prefixes = _encode_prefixes(prefixes)
+    return any(prefix in sample for sample in _samples_of(buffers) for prefix in encoded_prefixes)
 
 
-@lru_cache(MAX_KEPT)
-def _encoded(texts: frozenset[str]) -> tuple[bytes, ...]:
-    """Encode the texts as file names, and as in NumPy's arrays."""
-    return *map(os.fsencode, texts), *(text.encode("utf-32-le", "replace") for text in texts)
+@lru_cache(MAX_CACHED_TRACES)
+def _encode_prefixes(prefixes: frozenset[str]) -> tuple[bytes, ...]:
+    """Encode each prefix both as a file name and as a string in a NumPy array."""
+    as_file_names = [os.fsencode(prefix) for prefix in prefixes]
+    as_numpy_strings = [prefix.encode("utf-32-le", "replace") for prefix in prefixes]
+    return (*as_file_names, *as_numpy_strings)
 
 
-def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
-    step = max(sum(map(len, buffers)) // SAMPLES, SAMPLE_BYTES)
+def _samples_of(buffers: Sequence[Buffer]) -> Iterator[bytes]:
+    """Yield about `SAMPLE_COUNT` evenly spaced sections of the buffers, or all of small ones."""
+    total_bytes = sum(map(len, buffers))
+    spacing = max(total_bytes // SAMPLE_COUNT, SAMPLE_BYTES)
     for buffer in buffers:
-        for start in range(0, len(buffer), step):
+        for start in range(0, len(buffer), spacing):
             yield memoryview(buffer)[start : start + SAMPLE_BYTES].tobytes()
-
-
-def settings_digest(settings: dict[str, str]) -> bytes:
-    return digest_of(sorted((name, environment.value_digest(settings[name])) for name in settings))

@@ -1,7 +1,10 @@
-"""Finds the strings in arguments and variables, which may be the names of files.
+"""Finds the strings in a cached function's arguments and variables, which may be file names.
 
 Any of the first strings of a container or record may be a part of a name: see `strings_in`. Tables
-and long lists hold data, so only their whole names of existing files count: see `Search`.
+and long lists hold data, so only whole names of existing files matter there: see `FileSearch`.
+
+A *record* is an object whose attributes hold what the user has put there, such as a dataclass or an
+`argparse.Namespace`.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequen
 from functools import partial
 from itertools import chain, islice
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.origins import is_user_code
@@ -21,14 +24,25 @@ from tiercluster.values.classes import attributes
 
 from .files import MAX_FILES
 
-MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
-MAX_FRUITLESS: Final = 10_000  # items in a row that name nothing, after which a `Search` ends
-SAMPLES: Final = 32  # items that tell whether a longer collection holds names
+MAX_SEARCHED: Final = 1000  # items of a value that may be names, and paths that may be directories
+MAX_FRUITLESS: Final = 10_000  # items in a row that name no file, after which a `FileSearch` ends
+SAMPLES: Final = 32  # items that are tried to see whether a longer collection holds file names
 
-_NAMELESS = (float, int, bool, bytes, type(None))
-_LEAVES = (str, *_NAMELESS)  # these hold nothing
-_NAMESPACES = ("Namespace", "SimpleNamespace")
+_NON_TEXT_SCALARS = (float, int, bool, bytes, type(None))
+_SCALARS = (str, *_NON_TEXT_SCALARS)
+_NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
+
+
+class HeldString(NamedTuple):
+    """A string or path in the value of a variable.
+
+    Attributes:
+        holder: The variable or attribute whose value it is; None for a member of a container.
+    """
+
+    holder: str | None
+    text: str
 
 
 def text_of(value: Any) -> str:
@@ -44,182 +58,264 @@ def strings_in(value: Any) -> list[str]:
     The search ends after `MAX_SEARCHED` items. A lone integer is returned as text, since it may be
     part of a file's name.
     """
-    if type(value) is str:  # it may be a directory, or a part of a name
+    if type(value) is str:
         return [value]
     if type(value) is int and abs(value) < 2**64:
         return [str(value)]
-    items = islice(_items_in([value], _held_by), MAX_SEARCHED)
+
+    items = islice(_walk_breadth_first([value], _members_of), MAX_SEARCHED)
     texts = [text_of(item) for item in items if issubclass(type(item), (str, PurePath))]
     return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
 
 
-def _items_in(items: Iterable[Any], members: Callable[[Any], Iterable[Any]]) -> Iterator[Any]:
-    """Yield some items, and then their members, breadth first. Each holder is opened once."""
-    seen: dict[int, Any] = {}  # by id, which the reference keeps unique
-    waiting: deque[Any] = deque()
+def held_strings(name: str, value: Any) -> set[HeldString]:
+    """Return the strings in the variable ``name``, each with the name that directly holds it.
+
+    For ``args = Namespace(out="a", inputs=["b"])``, "a" is held by ``out``, and "b" by no name.
+    """
+    named_values = {name: value}
+    has_instance_dict = type(value).__dictoffset__
+    if has_instance_dict and _is_record_class(type(value)):
+        named_values.update(islice(attributes(value).items(), MAX_SEARCHED))
+
+    strings = set()
+    nested_texts = set(strings_in(value))
+    for holder, item in named_values.items():
+        text = text_of(item)
+        if text:
+            strings.add(HeldString(holder or None, text))
+            nested_texts.discard(text)
+
+    strings.update(HeldString(None, text) for text in nested_texts)
+    return strings
+
+
+def _walk_breadth_first(
+    items: Iterable[Any], members_of: Callable[[Any], Iterable[Any]]
+) -> Iterator[Any]:
+    """Yield the items, then their members, and so on. Each container is opened only once."""
+    opened: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
+    containers: deque[Any] = deque()
     while True:
         for item in items:
             yield item
-            if type(item) not in _LEAVES and id(item) not in seen:
-                seen[id(item)] = item
-                waiting.append(item)
-        if not waiting:
+            if type(item) not in _SCALARS and id(item) not in opened:
+                opened[id(item)] = item
+                containers.append(item)
+
+        if not containers:
             return
-        items = members(waiting.popleft())
+        items = members_of(containers.popleft())
 
 
-def held_strings(name: str, value: Any) -> set[tuple[str, str]]:
-    """Return the strings in a variable, each after the variable or attribute that it is, if any."""
-    holders = {name: value}
-    if type(value).__dictoffset__ and _is_record(type(value)):
-        holders.update(islice(attributes(value).items(), MAX_SEARCHED))
-    direct = {(holder, text) for holder, item in holders.items() if (text := text_of(item))}
-    others = set(strings_in(value)) - {text for _, text in direct}
-    return direct | {("", text) for text in others}
-
-
-def _held_by(value: Any) -> Iterable[Any]:
+def _members_of(value: Any) -> Iterable[Any]:
     """Return the members of a container or record, without running any code of a subclass."""
-    kind = type(value)
-    if issubclass(kind, dict):
-        keys = list(islice(dict.keys(value), MAX_SEARCHED))
-        texts = [key if type(key) is str else text_of(key) for key in keys]
-        names = [text for text in texts if "." in text or "/" in text]
-        return chain(dict.values(value), names)
-    for base in _CONTAINERS:
-        if issubclass(kind, base):
-            return chain(base.__iter__(value))
-    if kind is partial:
+    cls = type(value)
+    if issubclass(cls, dict):
+        return chain(dict.values(value), _keys_like_paths(value))
+
+    for container_class in _CONTAINERS:
+        if issubclass(cls, container_class):
+            members: Iterable[Any] = container_class.__iter__(value)
+            return members
+
+    if cls is partial:
         return value.args, value.keywords
-    has_attributes = kind.__dictoffset__ or "__slots__" in vars(kind)
-    if has_attributes and _is_record(kind):
+
+    has_attributes = cls.__dictoffset__ or "__slots__" in vars(cls)
+    if has_attributes and _is_record_class(cls):
         return attributes(value).values()
-    return _entries_of(value) if _is_collection(value) else ()
+    if _is_custom_collection(value):
+        return _entries_of_custom_collection(value)
+    return ()
 
 
-def _is_record(kind: type) -> bool:
-    """Return whether the attributes of such an object hold what the user has put there."""
-    if kind.__name__ in _NAMESPACES or is_user_code(kind):
-        return not issubclass(kind, type)
-    return any(str(base.__module__).startswith("torch.utils.data.") for base in kind.__mro__)
+def _keys_like_paths(mapping: dict[Any, Any]) -> list[str]:
+    """Return the keys of a dict that have a dot or a slash. Most others are names of fields."""
+    keys = list(islice(dict.keys(mapping), MAX_SEARCHED))
+    texts = [key if type(key) is str else text_of(key) for key in keys]
+    return [text for text in texts if "." in text or "/" in text]
 
 
-def is_own_record(value: Any) -> bool:
-    """Return whether a value is a record, and inherits no methods that might read its files."""
-    kind = type(value)
-    return kind.__name__ in _NAMESPACES or all(map(is_user_code, kind.__mro__[:-1]))
+def _is_record_class(cls: type) -> bool:
+    """Return whether the attributes of a class's instances hold what the user has put there."""
+    if cls.__name__ in _NAMESPACE_CLASSES or is_user_code(cls):
+        return not issubclass(cls, type)
+    return any(str(base.__module__).startswith("torch.utils.data.") for base in cls.__mro__)
 
 
-def _is_collection(value: Any) -> bool:
+def is_plain_record(value: Any) -> bool:
+    """Return whether a value is a record, and inherits no library methods that might read files."""
+    cls = type(value)
+    if cls.__name__ in _NAMESPACE_CLASSES:
+        return True
+    classes_except_object = cls.__mro__[:-1]
+    return all(is_user_code(base) for base in classes_except_object)
+
+
+def _is_custom_collection(value: Any) -> bool:
     bases = type(value).__mro__
     return (Mapping in bases or MutableSequence in bases) and value is not os.environ
 
 
-def _entries_of(collection: Any) -> Iterator[Any]:
-    """Yield the entries of a library's mapping or list. Its own methods might load data."""
-    for held in attributes(collection).values():
-        if issubclass(type(held), dict | list):
-            for entry in list(islice(_held_by(held), MAX_SEARCHED)):
-                yield entry
-                if not (_is_collection(entry) or callable(entry) or text_of(entry)):
-                    yield from filter(text_of, attributes(entry).values())  # it may wrap a string
+def _entries_of_custom_collection(collection: Any) -> Iterator[Any]:
+    """Yield the entries of a library's mapping or list, such as a configuration object.
+
+    Its own methods might load data, so this looks at the dicts and lists in its attributes instead.
+    """
+    for storage in attributes(collection).values():
+        if not issubclass(type(storage), dict | list):
+            continue
+
+        for entry in list(islice(_members_of(storage), MAX_SEARCHED)):
+            yield entry
+            # The library may wrap each string in an object of its own, as OmegaConf does.
+            may_be_wrapper = not (_is_custom_collection(entry) or callable(entry) or text_of(entry))
+            if may_be_wrapper:
+                yield from (inner for inner in attributes(entry).values() if text_of(inner))
 
 
-class Search:
-    """Finds the files that one value names, in whatever container, record, array or table.
+class FoundFile(NamedTuple):
+    """An existing file or folder, and the string that names it."""
+
+    text: str
+    name: str
+
+
+class FileSearch:
+    """Finds the files that a value names, in whatever container, record, array or table.
 
     Args:
         locate: Returns the existing files and folders that a string names.
-        is_wanted: Tells from the files in a sample whether to search all of a long collection.
+        is_worth_searching: Decides from the files in a sample whether to search all of a long
+            collection.
 
     Attributes:
-        found: Each string with what it names, up to `MAX_FILES`.
+        found: The results so far, up to about `MAX_FILES`.
     """
 
     def __init__(
-        self, locate: Callable[[str], Iterable[str]], is_wanted: Callable[[list[str]], bool]
+        self,
+        locate: Callable[[str], Iterable[str]],
+        is_worth_searching: Callable[[list[str]], bool],
     ) -> None:
         self._locate = locate
-        self._is_wanted = is_wanted
-        self._fruitless = 0
-        self.found: list[tuple[str, str]] = []
+        self._is_worth_searching = is_worth_searching
+        self._items_since_last_file = 0
+        self.found: list[FoundFile] = []
 
-    def add(self, values: Iterable[Any], *, is_sample: bool = False) -> None:
-        """Search some values. In a sample, only the start of each long collection is searched."""
-        for item in _items_in(values, partial(self._members, is_sample=is_sample)):
-            if self._fruitless >= MAX_FRUITLESS or len(self.found) >= MAX_FILES:
+    def search(self, values: Iterable[Any], *, is_sample: bool = False) -> None:
+        """Add the files that the values name to ``found``, until a limit is reached.
+
+        With ``is_sample``, only the first items of each nested collection are searched.
+        """
+        members_of = partial(self._members_to_search, is_sample=is_sample)
+        for item in _walk_breadth_first(values, members_of):
+            if self._items_since_last_file >= MAX_FRUITLESS or len(self.found) >= MAX_FILES:
                 return
-            if type(item) in _NAMELESS:
-                self._fruitless += 1
-            elif text := text_of(item):
-                names = list(self._locate(text))
-                self.found += [(text, name) for name in names]
-                self._fruitless = 0 if names else self._fruitless + 1
 
-    def _members(self, holder: Any, *, is_sample: bool) -> Iterator[Any]:
-        self._fruitless += 1
-        for column in _columns_of(holder):
+            if type(item) in _NON_TEXT_SCALARS:
+                self._items_since_last_file += 1
+            elif text := text_of(item):
+                self._look_up(text)
+
+    def _look_up(self, text: str) -> None:
+        files = [FoundFile(text, name) for name in self._locate(text)]
+        self.found += files
+        if files:
+            self._items_since_last_file = 0
+        else:
+            self._items_since_last_file += 1
+
+    def _members_to_search(self, container: Any, *, is_sample: bool) -> Iterator[Any]:
+        """Yield the members of a container, but skip long columns that do not seem to be files."""
+        self._items_since_last_file += 1
+        for column in _columns_of(container):
             if is_sample:
                 yield from islice(column, SAMPLES)
-            elif len(column) <= 2 * SAMPLES or self._is_promising(column):
+            elif len(column) <= 2 * SAMPLES or self._has_files_in_sample(column):
                 yield from column
 
-    def _is_promising(self, column: Sequence[Any]) -> bool:
-        start = len(self.found)
-        last = len(column) - 1
-        self.add((column[n * last // (SAMPLES - 1)] for n in range(SAMPLES)), is_sample=True)
-        sampled = [name for _, name in self.found[start:]]
-        del self.found[start:]
-        return bool(sampled) and self._is_wanted(sampled)
+    def _has_files_in_sample(self, column: Sequence[Any]) -> bool:
+        """Search evenly spaced items of a long column, to decide whether to search all of it."""
+        last_index = len(column) - 1
+        sample = (column[n * last_index // (SAMPLES - 1)] for n in range(SAMPLES))
+
+        # The sample's files are removed again, since a full search would find them a second time.
+        count_before = len(self.found)
+        self.search(sample, is_sample=True)
+        sampled_names = [file.name for file in self.found[count_before:]]
+        del self.found[count_before:]
+
+        return bool(sampled_names) and self._is_worth_searching(sampled_names)
 
 
 def _columns_of(value: Any) -> Iterable[Sequence[Any]]:
-    """Return the members of a value, in sequences of similar ones."""
-    kind = type(value)
-    if kind in (list, tuple):
+    """Split the members of a value into sequences of similar items, like the columns of a table."""
+    cls = type(value)
+    if cls in (list, tuple):
         return [value]
-    if issubclass(kind, dict):
-        return [list(islice(view(value), MAX_FILES)) for view in (dict.keys, dict.values)]
-    for name in class_and_base_names(kind):
-        if columns := _TEXT_COLUMNS.get(name):
-            return islice(columns(value), MAX_SEARCHED)
-    if issubclass(kind, (*_CONTAINERS, partial)):
-        return [list(islice(_held_by(value), MAX_FILES))]
-    # A library's object holds the user's data if it can be indexed, unlike a client or a logger.
-    is_data = not callable(value) and any("__getitem__" in vars(base) for base in kind.__mro__)
-    if _is_record(kind) or (is_data and value is not os.environ):
-        return [[held] for held in attributes(value).values()]
+    if issubclass(cls, dict):
+        keys = list(islice(dict.keys(value), MAX_FILES))
+        values = list(islice(dict.values(value), MAX_FILES))
+        return [keys, values]
+
+    for class_name in class_and_base_names(cls):
+        if class_name in _TEXT_COLUMN_GETTERS:
+            return islice(_TEXT_COLUMN_GETTERS[class_name](value), MAX_SEARCHED)
+
+    if issubclass(cls, (*_CONTAINERS, partial)):
+        return [list(islice(_members_of(value), MAX_FILES))]
+
+    if _is_record_class(cls) or _is_indexable_data(value):
+        # The attributes are unrelated to each other, so each is a column of its own.
+        return [[attribute] for attribute in attributes(value).values()]
     return ()
 
 
-def _of_array(array: Any) -> list[Any]:
-    return [array] if array.dtype.kind in "OUT" and array.ndim else []
+def _is_indexable_data(value: Any) -> bool:
+    """Return whether a library's object seems to hold data, unlike a client or a logger."""
+    if callable(value) or value is os.environ:
+        return False
+    return any("__getitem__" in vars(base) for base in type(value).__mro__)
 
 
-def _of_pandas(frame: Any) -> Iterator[Any]:
-    yield from _of_array(frame.index)
-    for at, dtype in enumerate(frame.dtypes):
+def _text_columns_of_array(array: Any) -> list[Any]:
+    """Return a list with the array if it may hold strings, and an empty list otherwise."""
+    may_hold_text = array.dtype.kind in "OUT"  # objects, or strings of fixed or variable length
+    return [array] if may_hold_text and array.ndim else []
+
+
+def _text_columns_of_series(series: Any) -> list[Any]:
+    return _text_columns_of_array(series.array) + _text_columns_of_array(series.index)
+
+
+def _text_columns_of_data_frame(frame: Any) -> Iterator[Any]:
+    yield from _text_columns_of_array(frame.index)
+    for position, dtype in enumerate(frame.dtypes):
         if dtype.kind in "OU":
-            yield frame.iloc[:, at].array
+            yield frame.iloc[:, position].array
 
 
-def _with_text(columns: Iterable[Any], dtypes: Iterable[Any]) -> Iterator[Any]:
+def _text_columns_among(columns: Iterable[Any], dtypes: Iterable[Any]) -> Iterator[Any]:
+    """Yield those columns of Polars or Arrow whose types can hold strings."""
     for column, dtype in zip(columns, dtypes, strict=True):
-        if any(word in str(dtype).lower() for word in ("string", "categorical")):
+        type_name = str(dtype).lower()
+        if "string" in type_name or "categorical" in type_name:
             yield column
 
 
-# These keep their members in native memory.
-_TEXT_COLUMNS: dict[str, Callable[[Any], Iterable[Any]]] = {
-    "numpy.ndarray": _of_array,
-    "pandas.Index": _of_array,
-    "pandas.ExtensionArray": _of_array,
-    "pandas.Series": lambda series: _of_array(series.array) + _of_array(series.index),
-    "pandas.DataFrame": _of_pandas,
-    "polars.Series": lambda series: _with_text([series], [series.dtype]),
-    "polars.DataFrame": lambda frame: _with_text(frame.get_columns(), frame.dtypes),
+# These classes keep their members in native memory.
+_TEXT_COLUMN_GETTERS: dict[str, Callable[[Any], Iterable[Any]]] = {
+    "numpy.ndarray": _text_columns_of_array,
+    "pandas.Index": _text_columns_of_array,
+    "pandas.ExtensionArray": _text_columns_of_array,
+    "pandas.Series": _text_columns_of_series,
+    "pandas.DataFrame": _text_columns_of_data_frame,
+    "polars.Series": lambda series: _text_columns_among([series], [series.dtype]),
+    "polars.DataFrame": lambda frame: _text_columns_among(frame.get_columns(), frame.dtypes),
     "pyarrow.Scalar": lambda scalar: [[scalar.as_py()]],
-    "pyarrow.Array": lambda array: _with_text([array], [array.type]),
-    "pyarrow.ChunkedArray": lambda array: _with_text([array], [array.type]),
-    "pyarrow.Table": lambda table: _with_text(table.columns, table.schema.types),
+    "pyarrow.Array": lambda array: _text_columns_among([array], [array.type]),
+    "pyarrow.ChunkedArray": lambda array: _text_columns_among([array], [array.type]),
+    "pyarrow.Table": lambda table: _text_columns_among(table.columns, table.schema.types),
 }

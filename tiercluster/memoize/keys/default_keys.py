@@ -13,7 +13,7 @@ delete it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -35,7 +35,6 @@ from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     checkout_of,
     directories_of,
-    file_of,
     globals_in,
     innermost,
     is_user_code,
@@ -60,11 +59,11 @@ from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.depends_on import Dependency, DependsOn
 from tiercluster.memoize.inputs.named_files import CallStrings
-from tiercluster.memoize.inputs.traces import InputChecker
+from tiercluster.memoize.inputs.traces import InputChecker, InputId, Kind
 from tiercluster.memoize.inputs.value_strings import strings_in
-from tiercluster.memoize.inputs.watching import LOADED_BY_RUNS, Watch, is_watched
+from tiercluster.memoize.inputs.watching import Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
-from tiercluster.memoize.reach.imports import as_function, import_ahead, module_and_path
+from tiercluster.memoize.reach.imports import import_ahead, module_and_path
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
@@ -373,9 +372,9 @@ class DefaultKeys:
         Unlike `input_checker`, it knows which environment variables the call's code names.
         """
         settings = partial(self._settings, call)
-        return InputChecker(self._checkout, self._tracking.untracked, settings, self._hash_global)
+        return InputChecker(self._checkout, self._tracking.untracked, settings, self.hash_global)
 
-    def _hash_global(self, qualified: str) -> bytes:
+    def hash_global(self, qualified: str) -> bytes:
         """Return the hash of a global or a class attribute, given its dotted name."""
         if (value := static_attribute(*module_and_path(qualified))) is MISSING:
             return files.ABSENT
@@ -384,45 +383,18 @@ class DefaultKeys:
         reading = Reading(Labels(), self._tracking.hash_by, self._checkout, is_strict=False)
         return reading.fingerprint(value).digest
 
-    def with_plugins(self, call: Call, texts: dict[str, bytes], homes: dict[str, Any]) -> Call:
-        """Return a copy of a call whose last reach is that of some source code.
+    def reach_of_extra_code(self, cache_key: Hashable, build_root: Callable[[], Any]) -> Reach:
+        """Find the code and variables behind something that is not in the key, such as a plugin.
 
         Args:
-            call: The call.
-            texts: The source code, by the path of a module.
-            homes: The globals of those modules, by path.
+            cache_key: Identifies the code, so that the result can be reused while it is current.
+            build_root: Returns the functions at which the search starts.
         """
-        key = tuple(sorted(texts.items()))
-        if (reach := self._reaches.get(key)) is None or not reach.is_current():
-            root = [as_function(path, text, homes[path]) for path, text in key]
-            self._reaches.put(key, reach := reach_of(root, self._tracking, self._checkout))
-        call = copy(call)
-        call.reaches = [*call.reaches, reach]
-        return call
-
-    def note_globals(self, call: Call, watch: Watch) -> Iterator[Caveat]:
-        """Record the variables that a call `with_plugins` reads in the program's own modules.
-
-        The variables are hashed after the run, which says nothing about one that the run may have
-        changed. For such a variable this yields a warning, unless the key has it already. It also
-        yields the usual warnings about what the plugins read and no hash covers.
-        """
-        *keyed, reach = call.reaches
-        yield from reach.warnings
-        classes = {id(kind): f"{module_of(kind)}.{kind.__qualname__}" for kind in reach.kinds}
-        for label, variable in reach.variables.items():
-            owner, name = variable.place
-            qualified = f"{classes[owner]}.{name}" if owner in classes else label.partition(" ")[2]
-            module, path = module_and_path(qualified)
-            file = file_of(globals_in(module))
-            is_bound = hasattr(type(static_attribute(module, path)), "__get__")
-            is_method = is_bound and owner in classes
-            if not (file and name) or LOADED_BY_RUNS.get(file) or variable.summary or is_method:
-                continue  # these count by their source, and by what its import has read
-            if not any(name in code.altered for code in call.reaches):
-                watch.globals[qualified] = [self._hash_global(qualified)]
-            elif not any(label in own.symbols for own in keyed):
-                yield Caveat(UNNOTICED, f"the {label}", "List its inputs in depends_on=", qualified)
+        reach = self._reaches.get(cache_key)
+        if reach is None or not reach.is_current():
+            reach = reach_of(build_root(), self._tracking, self._checkout)
+            self._reaches.put(cache_key, reach)
+        return reach
 
     def _settings(self, call: Call) -> dict[str, str]:
         strings = set[str]().union(*(reach.strings for reach in call.own_reaches))
@@ -464,17 +436,17 @@ class DefaultKeys:
         return CallStrings(
             codes=[function.__code__ for reach in call.reaches for function in reach.functions],
             libraries=set().union(*map(attrgetter("spoken"), call.reaches)),
-            words=set().union(*map(attrgetter("words"), call.reaches)),
-            written=written,
-            own_code=code,
+            identifiers=set().union(*map(attrgetter("words"), call.reaches)),
+            code_strings=written,
+            function_code=code,
             arguments={argument.name: argument.value for argument in call.arguments},
-            passed=values,
-            reached=[getter() for reach in call.reaches for getter in reach.getters],
-            given=given,
-            given_paths=call.paths,
-            held_paths=set().union(*map(attrgetter("paths"), call.reaches)),
-            packages=packages,
-            held=set().union(*map(attrgetter("held"), call.reaches)),
+            argument_values=values,
+            variable_values=[getter() for reach in call.reaches for getter in reach.getters],
+            argument_strings=given,
+            argument_paths=call.paths,
+            variable_paths=set().union(*map(attrgetter("paths"), call.reaches)),
+            package_directories=packages,
+            variable_strings=set().union(*map(attrgetter("held"), call.reaches)),
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -929,7 +901,7 @@ class DefaultKeys:
         return found
 
     def check_memos(
-        self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes]
+        self, call: Call, guessed: Mapping[InputId, bytes], seen: Mapping[InputId, bytes]
     ) -> Iterator[Caveat]:
         """Yield a warning for each `functools.cache` or `Load` that may hold an outdated value.
 
@@ -956,7 +928,8 @@ class DefaultKeys:
             shared = [pair for pair in call.inputs.items() if pair[0].startswith(_SHARED_INPUTS)]
             # Without a hash of the helper's own code, any change of this function's may matter.
             code = (rules, digest) if digest else (self._prefix, call.reaches[0].digest)
-            for source, now in (code, *call.files.items(), *shared, *guessed.items()):
+            in_key = [(InputId(Kind.FILE, path), state) for path, state in call.files.items()]
+            for source, now in (code, *in_key, *shared, *guessed.items()):
                 if (then := known.get(source)) is None:
                     known.put(source, now)
                 elif then != now:

@@ -364,7 +364,7 @@ class _Named:
         if not environment.selects_service(name):
             return False
         library = name.partition("_")[0].lower()
-        is_named = any(word.lower().endswith(library) for word in self._names.words)
+        is_named = any(word.lower().endswith(library) for word in self._names.identifiers)
         return name not in os.environ or (bool(library) and is_named)
 
     def _allows_file(self, recorded: Input) -> bool:
@@ -384,7 +384,7 @@ class _Named:
         if not path or _holds_home(path) or not self._is_named(recorded, path):
             return False
         pattern = os.fsdecode(recorded.pattern)
-        may_descend = "rglob" in self._names.words or "**" in self._segments
+        may_descend = "rglob" in self._names.identifiers or "**" in self._segments
         is_deep = may_descend or self._names.directory_above(path)
         rest = pattern.removeprefix("**/") if is_deep else pattern
         if rest not in self._patterns and pattern not in self._patterns:

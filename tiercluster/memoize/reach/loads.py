@@ -1,11 +1,11 @@
-"""Tells loading on first use from other changes that a function makes to a variable.
+"""Distinguishes lazy loading from other changes that a cached function makes to a variable.
 
     if _model is None:              if name not in _models:
         _model = load(NAME)             _models[name] = load(name)
 
-A hit may skip a load, since the next call that needs the value loads it. A change is a load if the
-run has only filled what was empty, the code looks before it writes, and the value is made from no
-argument but those that it is stored under.
+A hit may skip a lazy load, since the next call that needs the value loads it. A change is a lazy
+load if the run only filled what was empty, the code checks before it writes, and the value depends
+on no arguments but those that it is stored under.
 """
 
 from __future__ import annotations
@@ -26,9 +26,7 @@ from tiercluster.values.classes import attributes
 from .uses import static_attribute
 from .variables import MISSING
 
-MAX_LOADED: Final = 10_000  # items of a dict; adding to a larger one is always a change
-
-_ITSELF = ""  # stands for the variable among the attributes of its value
+MAX_LOADED: Final = 10_000  # items of a dict; adding to a larger one is never a lazy load
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,66 +38,89 @@ class Load:
 
 
 class Content(NamedTuple):
-    """What a variable or an attribute holds.
+    """An outline of what a variable or an attribute holds, to compare before and after a run.
 
     Attributes:
-        address: The value's id.
-        loaded: How many objects it holds; None for a placeholder such as None or False.
-        loader: The function of the `cached_property` that has made the value, if any.
+        value_id: The id of the value.
+        loaded_count: How many loaded objects it holds; None for a placeholder such as None.
+        property_function: The function of the `cached_property` that made the value, if any.
     """
 
-    address: int = 0
-    loaded: int | None = None
-    loader: Any = None
+    value_id: int
+    loaded_count: int | None
+    property_function: Any = None
 
-    def has_more_than(self, before: Content) -> bool:
-        return self.loaded is not None and (before.loaded is None or self.loaded > before.loaded)
-
-
-def contents_of(value: Any) -> dict[str, Content]:
-    """Describe a variable's value, and its attributes if it is the user's own object."""
-    kind: type = type(value)
-    found = {_ITSELF: Content(id(value), _count_loaded(value))}
-    if kind is SimpleNamespace or is_user_code(kind):
-        for name, held in attributes(value).items():
-            member = static_attribute(kind, (name,))
-            loader = member.func if type(member) is cached_property else None
-            found[name] = Content(id(held), _count_loaded(held), loader)
-    return found
+    def has_grown_since(self, before: Content | None) -> bool:
+        """Return whether a placeholder was replaced, or further objects were added."""
+        if self.loaded_count is None:
+            return False
+        if before is None or before.loaded_count is None:
+            return True
+        return self.loaded_count > before.loaded_count
 
 
-def _count_loaded(value: Any) -> int | None:
-    kind: type = type(value)
-    if value is None or value is False or value is MISSING or kind is object:
+# The content of each attribute of a variable's value, and that of the variable itself under None.
+Contents = Mapping[str | None, Content]
+
+
+def contents_of(value: Any) -> Contents:
+    """Outline a variable's value, and its attributes if it is an object of the user's."""
+    contents: dict[str | None, Content] = {None: Content(id(value), _count_loaded_objects(value))}
+
+    cls: type = type(value)
+    if cls is SimpleNamespace or is_user_code(cls):
+        for name, attribute in attributes(value).items():
+            descriptor = static_attribute(cls, (name,))
+            function = descriptor.func if type(descriptor) is cached_property else None
+            contents[name] = Content(id(attribute), _count_loaded_objects(attribute), function)
+    return contents
+
+
+def _count_loaded_objects(value: Any) -> int | None:
+    """Return a number that grows when a value is lazily filled, or None if it is a placeholder."""
+    cls: type = type(value)
+    is_placeholder = value is None or value is False or value is MISSING or cls is object
+    if is_placeholder:
         return None
-    if issubclass(kind, dict) and dict.__len__(value) <= MAX_LOADED:
-        # New numbers and strings in a dict are usually counts or ids.
-        kinds = list(map(type, dict.values(value)))
-        return len(kinds) - sum(map(PRIMITIVES.__contains__, kinds))
-    return 1 if kind in (list, set) and value else 0  # what is added to a filled list is no load
+
+    if issubclass(cls, dict) and dict.__len__(value) <= MAX_LOADED:
+        # New numbers and strings in a dict are usually counts or ids, rather than loaded objects.
+        # This runs for every dict in a key, so the loops are left to `map`.
+        item_types = list(map(type, dict.values(value)))
+        primitive_count = sum(map(PRIMITIVES.__contains__, item_types))
+        return len(item_types) - primitive_count
+
+    # Filling an empty list may be a lazy load, but adding to a filled one is not.
+    is_filled_collection = cls in (list, set) and len(value) > 0
+    return 1 if is_filled_collection else 0
 
 
 def loads_between(
-    variable: str,
-    before: Mapping[str, Content],
-    after: Mapping[str, Content],
-    functions: Sequence[FunctionType],
+    variable: str, before: Contents, after: Contents, functions: Sequence[FunctionType]
 ) -> list[Load]:
-    """Return the loads that explain a variable's change; none if it has changed in another way.
+    """Return the lazy loads that explain a variable's change; none if it changed in another way.
 
     Args:
         variable: The variable's name.
-        before: Its `contents_of` before the run.
-        after: The same after the run.
+        before: The outline of its value before the run.
+        after: The outline of its value after the run.
         functions: The user's functions that may have run.
     """
     changed = [name for name in after if after[name] != before.get(name)]
-    if _ITSELF in changed:
-        changed = [_ITSELF]
-    if not all(after[name].has_more_than(before.get(name, Content())) for name in changed):
-        return []
-    loads = [_load_of(name or variable, after[name], functions) for name in changed]
-    return loads if all(load.loaders for load in loads) else []
+    if None in changed:
+        changed = [None]  # The variable itself has changed, which includes its attributes.
+
+    loads = []
+    for name in changed:
+        if not after[name].has_grown_since(before.get(name)):
+            return []
+
+        loaded_name = name or variable
+        loaders = _find_loaders(loaded_name, after[name], functions)
+        if not loaders:
+            return []
+        loads.append(Load(loaded_name, loaders))
+    return loads
 
 
 def may_load(method: FunctionType, name: str) -> bool:
@@ -107,35 +128,48 @@ def may_load(method: FunctionType, name: str) -> bool:
     return name == method.__name__ or name in analyze(method.__code__).assigned
 
 
-def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> Load:
-    """Find the functions that load a name. There are none if any stores its arguments there."""
-    loaders = [function for function in functions if function is content.loader]
+def _find_loaders(
+    name: str, content: Content, functions: Sequence[FunctionType]
+) -> list[FunctionType]:
+    """Return the functions that lazily load a variable or attribute.
+
+    Return none if any function other than a constructor stores its arguments there, because the
+    value then depends on which call came first.
+    """
+    loaders = [function for function in functions if function is content.property_function]
     for function in functions:
         code = function.__code__
         if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
             continue
+
         writes = [write for write in writes_in(code) if write.name == name]
-        is_fed = any(write.is_from_arguments for write in writes)
-        if is_fed and not _gets_no_arguments(function, functions):
+        stores_arguments = any(write.is_from_arguments for write in writes)
+        if stores_arguments and not _is_always_called_with_defaults(function, functions):
             if code.co_name != "__init__":
-                return Load(name, ())
+                return []
         elif writes and any(checks_before_writing(caller.__code__, code) for caller in functions):
             loaders.append(function)
-    return Load(name, loaders)
+    return loaders
 
 
-def _gets_no_arguments(loader: FunctionType, functions: Sequence[FunctionType]) -> bool:
-    """Return whether ``functions`` call a loader, and always leave it to its defaults."""
-    codes = (function.__code__ for function in functions)
-    bare = [is_bare for code in codes for is_bare in _are_bare_calls(code, loader.__name__)]
-    return bool(loader.__defaults__ and bare) and all(bare)
+def _is_always_called_with_defaults(loader: FunctionType, callers: Sequence[FunctionType]) -> bool:
+    """Return whether a function has defaults, and is only ever called without arguments."""
+    if not loader.__defaults__:
+        return False
+
+    is_plain_call_by_use: list[bool] = []
+    for caller in callers:
+        is_plain_call_by_use += _classify_uses(caller.__code__, loader.__name__)
+    return bool(is_plain_call_by_use) and all(is_plain_call_by_use)
 
 
-def _are_bare_calls(code: CodeType, name: str) -> Iterator[bool]:
-    """Yield for each mention of a name whether it is a call without arguments."""
-    steps = (step for step in instructions_of(code) if step.name != "PRECALL")
-    for step, following in pairwise(steps):
-        if type(step.argument) is CodeType:
-            yield from _are_bare_calls(step.argument, name)
-        elif step.argument == name:
-            yield (following.name, following.argument) == ("CALL", 0)
+def _classify_uses(code: CodeType, name: str) -> Iterator[bool]:
+    """Yield, for each use of a name in some code, whether it is a call without arguments."""
+    # Python 3.11 has this additional instruction before each call.
+    instructions = [step for step in instructions_of(code) if step.name != "PRECALL"]
+
+    for instruction, following in pairwise(instructions):
+        if type(instruction.argument) is CodeType:
+            yield from _classify_uses(instruction.argument, name)
+        elif instruction.argument == name:
+            yield following.name == "CALL" and following.argument == 0

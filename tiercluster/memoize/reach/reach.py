@@ -63,7 +63,7 @@ from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.inputs.depends_on import DependsOn
-from tiercluster.memoize.inputs.value_strings import held_strings, strings_in
+from tiercluster.memoize.inputs.value_strings import HeldString, held_strings, strings_in
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.allowed import is_special
@@ -78,7 +78,7 @@ from .imports import (
     shared_variables,
     source_files,
 )
-from .loads import Content, Load, contents_of, loads_between, may_load
+from .loads import Contents, Load, contents_of, loads_between, may_load
 from .members import (
     annotations_of,
     declared_fields,
@@ -245,7 +245,7 @@ class _Variable(NamedTuple):
     has_tensors: bool = False
     is_mutable: bool = True
     summary: Summary | None = None
-    contents: Mapping[str, Content] = {}
+    contents: Contents = {}
 
 
 class _Context(NamedTuple):
@@ -465,7 +465,7 @@ class Reach:
     mentioned: set[str] = field(default_factory=set)
     words: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
-    held: set[tuple[str, str]] = field(default_factory=set)
+    held: set[HeldString] = field(default_factory=set)
     getters: list[Callable[[], Any]] = field(default_factory=list)
     secrets: dict[str, str] = field(default_factory=dict)
     has_tensors: bool = False
@@ -693,7 +693,7 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
     digest = digest_of(selection.content())
     symbols = {reader.label: digest}
     strings = set(strings_in(texts) if texts else ())
-    held = {("", text) for text in strings}
+    held = {HeldString(None, text) for text in strings}
     return Reach(
         origin, symbols, symbols, digest, strings=strings, held=held, guards=selection.guards
     )

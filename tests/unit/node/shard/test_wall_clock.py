@@ -46,11 +46,11 @@ WALL_CLOCK = {
     "memoize/catalog/catalog.py",
     "memoize/catalog/pruning.py",
     "platforms/clocks.py",
-    "memoize/inputs/file_rules.py",
+    "memoize/inputs/file_changes.py",
     "memoize/catalog/records.py",
     "memoize/pickles/result_codec.py",
     "memoize/inputs/watching.py",
-    "memoize/reach/imports.py",  # whether a file is newer than its import
+    "memoize/calls/plugins.py",  # whether a file is newer than its import
     "memoize/hashing/models.py",
     "values/classes.py",
     "memoize/calls/explanations.py",

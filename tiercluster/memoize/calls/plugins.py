@@ -1,0 +1,673 @@
+"""Makes cached results depend on plugins: the user's modules that are loaded by a computed name.
+
+A key covers the code that a function imports with ``import`` statements. It cannot cover
+``import_module(name)``, `runpy`, an entry point or ``gym.make("envs:Grid")``, whose targets are
+known only at run time. Such code is recorded with the result instead, and checked at each hit:
+
+1. During the run, the audit handlers below record each plugin that is requested or executed. They
+   also remember it for later runs, since a loader may keep a plugin and never ask for it again.
+2. After the run, `PluginInputs` records the source files of the user's loaded modules, and the
+   globals, data files and environment variables that the plugins use.
+
+See docs/design/keys.md#imports-by-computed-names.
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+import os
+import re
+import sys
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from copy import copy
+from itertools import islice
+from traceback import walk_stack
+from types import CodeType, FrameType, FunctionType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from tiercluster.common.recent import Recent
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.caveats import UNNOTICED, Caveat
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
+from tiercluster.memoize.code.libraries import read_or_empty
+from tiercluster.memoize.code.origins import (
+    MAX_MODULES,
+    directories_of,
+    file_of,
+    globals_in,
+    is_in_library,
+    is_user_code,
+    is_user_frame,
+    script_of,
+)
+from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.inputs import events
+from tiercluster.memoize.inputs.callers import CodeRole, find_caller, role_of
+from tiercluster.memoize.inputs.earlier_runs import InputsByCaller, add_bounded
+from tiercluster.memoize.inputs.files import status_of
+from tiercluster.memoize.inputs.named_files import CallStrings
+from tiercluster.memoize.inputs.watching import Caller, Watch, watches_of_file
+from tiercluster.memoize.keys.default_keys import Call, DefaultKeys
+from tiercluster.memoize.reach.imports import module_and_path
+from tiercluster.memoize.reach.packages import package_with
+from tiercluster.memoize.reach.reach import Reach
+from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.platforms.paths import os_path, slashed
+from tiercluster.values.classes import SCRIPT, attributes, module_of
+
+_IMPORT_STATEMENT_OPCODE = dis.opmap["IMPORT_NAME"]
+_PROCESS_START_NS = time.time_ns()
+
+Namespace = dict[str, Any]  # the globals of a module
+
+
+class ModuleFile(NamedTuple):
+    """A plugin that is a whole module, identified by the path of its source file."""
+
+    path: str
+
+    def __str__(self) -> str:
+        return self.path
+
+
+class Definition(NamedTuple):
+    """A plugin that is one function or class of a module, as in ``envs.grid:Grid``."""
+
+    module: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.module}:{self.name}"
+
+
+Plugin = ModuleFile | Definition
+
+
+# --- during a run: observing which plugins are loaded ---------------------------------------------
+
+
+class _ImportTimeReads:
+    """The files and environment variables that plugins read while runs were importing them.
+
+    A module is imported only once, but what it read then also affects all later runs.
+    """
+
+    def __init__(self) -> None:
+        self.paths = frozenset[str]()
+        self.variables = frozenset[str]()
+
+    def on_file_read(self, frame: FrameType, path: str) -> None:
+        if _is_inside_import_by_run(frame):
+            with fork_lock():
+                self.paths = add_bounded(self.paths, path)
+
+    def on_variable_read(self, frame: FrameType, name: str) -> None:
+        if _is_inside_import_by_run(frame):
+            with fork_lock():
+                self.variables = add_bounded(self.variables, name)
+
+
+_plugins_by_watch: WeakKeyDictionary[Watch, set[Plugin]] = WeakKeyDictionary()
+_plugins_of_earlier_runs = InputsByCaller[Plugin]()
+_import_time_reads = _ImportTimeReads()
+# The source files of the modules that were executed during a run. A hit would not load them.
+_files_loaded_by_runs: Recent[str, bool] = Recent(MAX_MODULES)
+
+
+def _was_loaded_by_run(plugin: Plugin) -> bool:
+    return isinstance(plugin, ModuleFile) and bool(_files_loaded_by_runs.get(plugin.path))
+
+
+def _is_inside_import_by_run(frame: FrameType) -> bool:
+    """Return whether the stack includes the top-level code of a module that a run has loaded."""
+    for outer_frame, _ in walk_stack(frame):
+        code = outer_frame.f_code
+        if code.co_name == "<module>" and _files_loaded_by_runs.get(
+            os_path.abspath(code.co_filename)
+        ):
+            return True
+    return False
+
+
+@events.handles("exec")
+def _on_exec(frame: FrameType, code: CodeType) -> None:
+    """Record a source file of the user's that is being executed, by an import or by `runpy`."""
+    if code.co_filename.endswith(".py") and not is_in_library(code.co_filename):
+        path = os_path.abspath(code.co_filename)
+        _files_loaded_by_runs.put(path, value=True)
+        _record_plugin(frame, ModuleFile(path))
+
+
+@events.handles("import")
+def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
+    """Record a request for a module of the user's that is loaded already.
+
+    If the module is not loaded yet, it is about to be executed, and `_on_exec` will record it.
+    """
+    module: Any = sys.modules.get(module_name)
+    namespace = globals_in(module)
+    if not namespace or not is_user_code(module):
+        return
+
+    definitions = _definitions_named_by(_strings_held_by_loader(frame), module_name)
+    path = file_of(namespace)
+    if path:
+        _record_plugin(frame, ModuleFile(path))
+    for definition in definitions:
+        _record_plugin(frame, definition)
+
+
+def _strings_held_by_loader(frame: FrameType) -> list[str]:
+    """Return the strings that a library holds while it calls `import_module`.
+
+    A loader such as `gym.make` holds the name of what it wants, as in ``envs.grid:Grid``. An entry
+    point holds it in an attribute. Containers are not searched, since a loop may ask for each row.
+    """
+    # `import_module` itself takes up the first two frames.
+    frames = [outer_frame for outer_frame, _ in islice(walk_stack(frame), 3)]
+    loader = frames[-1]
+    if is_user_frame(loader):
+        # Before Python 3.13, reading a frame's variables alters `locals()` and keeps them alive.
+        return []
+
+    variables = loader.f_locals
+    values = [*variables.values(), *attributes(variables.get("self")).values()]
+    return [value for value in values if type(value) is str and len(value) <= MAX_NAME_CHARS]
+
+
+def _definitions_named_by(texts: Iterable[str], module_name: str) -> set[Definition]:
+    """Return the callables of a loaded module that strings such as ``envs.grid:Grid`` name."""
+    namespace = globals_in(sys.modules.get(module_name))
+    words = {word for text in texts if text != module_name for word in re.split("[.:]", text)}
+    return {Definition(module_name, word) for word in words if callable(namespace.get(word))}
+
+
+def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
+    """Record that code was requested, unless by an import statement or by tiercluster itself."""
+    requester = _find_requesting_frame(frame)
+    is_import_statement = requester.f_code.co_code[requester.f_lasti] == _IMPORT_STATEMENT_OPCODE
+    if is_import_statement or find_caller(requester) is None:
+        return
+
+    for watch in watches_of_file(str(plugin)):
+        _plugins_by_watch.setdefault(watch, set()).add(plugin)
+        watch.read_listener = _import_time_reads
+        # A module that the program imported itself is not remembered for the library. Otherwise,
+        # one use of `torch.compile` would make all users of PyTorch depend on the model's module.
+        _plugins_of_earlier_runs.remember(requester, plugin, for_library=_was_loaded_by_run(plugin))
+
+
+def _find_requesting_frame(frame: FrameType) -> FrameType:
+    """Return the nearest frame outside the import system and the standard library."""
+    intermediaries = (CodeRole.MACHINERY, CodeRole.STANDARD_LIBRARY)
+    while frame.f_back is not None and role_of(frame.f_code.co_filename) in intermediaries:
+        frame = frame.f_back
+    return frame
+
+
+# --- after a run: recording the inputs behind its plugins -----------------------------------------
+
+
+class PluginInputs:
+    """Adds the code and data behind plugins to the inputs of one run. Create it before the run.
+
+    Attributes:
+        caveats: The warnings about parts of plugins that cannot be tracked, filled in by `record`.
+    """
+
+    def __init__(self, keys: DefaultKeys, call: Call, watch: Watch) -> None:
+        self._keys = keys
+        self._watch = watch
+        self._helpers_filled_before = _find_filled_helpers() if call.computed_imports else set()
+        self.caveats: list[Caveat] = []
+
+    def record(self, call: Call, items: Sequence[Any]) -> Call:
+        """Record the source files and variables of the plugins that the run may have used.
+
+        Args:
+            call: The call, after its run.
+            items: The items of a batch; empty for a single call.
+
+        Returns:
+            The call, extended by the code of its plugins, so that the data files and environment
+            variables which that code names are found, too.
+
+        Raises:
+            SerializationError: A module's file was edited after the module was imported.
+        """
+        plugins = self._find_plugins(call)
+        if not (plugins or call.computed_imports):
+            return call
+
+        strings = self._keys.names_of(call, items)
+        if not (call.computed_imports or _may_bring_new_code(plugins, strings)):
+            # The script is left out, since it holds the whole program and is edited most often.
+            self._record_source_files(_paths_of(plugins) - _script_files())
+            return call
+
+        plugins |= self._find_plugins_in_script(strings)
+        namespaces = _find_loaded_code(plugins, call)
+        self._record_loaded_code(call, plugins, namespaces)
+        return self._follow_plugin_code(call, namespaces, strings)
+
+    def _find_plugins(self, call: Call) -> set[Plugin]:
+        """Return the plugins that this run requested, or that earlier runs of its code did."""
+        plugins = set(_plugins_by_watch.get(self._watch, ()))
+        if not _plugins_of_earlier_runs.is_empty:
+            for reach in call.reaches:
+                plugins |= _plugins_of_earlier_runs.recall(
+                    reach.functions, reach.words | reach.spoken
+                )
+        return plugins
+
+    def _find_plugins_in_script(self, strings: CallStrings) -> set[Plugin]:
+        """Return the script and the definitions in it that the call names, if it mentions it."""
+        if not any(SCRIPT in text for text in strings.all_strings | self._watch.imports):
+            return set()
+
+        names = _dotted_strings(strings) | strings.argument_strings
+        definitions = _definitions_named_by(names, SCRIPT)
+        return {*definitions, *(ModuleFile(path) for path in _script_files())}
+
+    def _record_loaded_code(
+        self, call: Call, plugins: set[Plugin], loaded_code: Collection[Plugin]
+    ) -> None:
+        """Record the source files of all the user's modules, since a plugin may use any of them."""
+        script_files = _script_files()
+        requested_script_files = _paths_of(plugins) & script_files
+        self._record_source_files(_paths_of(loaded_code) | requested_script_files)
+
+        for path in _import_time_reads.paths:
+            self._watch.record_read(path, Caller.USER)
+        for name in _import_time_reads.variables:
+            self._watch.record_variable(name, os.environ.get(name), Caller.USER)
+
+        # A plugin that was missing during this run may be added later.
+        for path in _paths_for_missing_modules(self._watch.imports):
+            self._watch.record_missing(path, Caller.USER)
+
+        if not script_files:  # A notebook has no file that could stand for its code.
+            in_notebook = [
+                plugin
+                for plugin in plugins
+                if isinstance(plugin, Definition) and plugin.module == SCRIPT
+            ]
+            self.caveats += self._keys.unreached(call, in_notebook)
+
+    def _record_source_files(self, paths: set[str]) -> None:
+        _check_not_edited_since_import(paths)
+        for path in paths:
+            self._watch.record_read(path, Caller.USER)
+
+    def _follow_plugin_code(
+        self, call: Call, namespaces: Mapping[Plugin, Namespace], strings: CallStrings
+    ) -> Call:
+        """Record the globals that plugins read, and return the call extended by the plugins' code.
+
+        A global matters wherever a plugin reads it. A data file matters only if it is named in a
+        function that the call mentions, since another function may write one after each call.
+        """
+        requested = self._find_requested(namespaces, strings)
+        plugins = requested | {
+            plugin
+            for plugin in namespaces
+            if isinstance(plugin, Definition) or _was_loaded_by_run(plugin)
+        }
+        words = {*strings.identifiers, *re.split(r"\W", " ".join(strings.all_strings))}
+
+        whole_modules = self._analyze(plugins, namespaces, words, with_source=True)
+        if any(script_of(function) for function in whole_modules.functions):
+            self._record_source_files(_script_files())  # A plugin calls back into the script.
+        self.caveats += self._keys.unanswered(self._record_globals(call, whole_modules))
+
+        mentioned_code = self._analyze(requested or plugins, namespaces, words, with_source=False)
+        self._keys.note_empty(mentioned_code.memo_options.keys() - self._helpers_filled_before)
+
+        extended_call = copy(call)
+        extended_call.reaches = [*call.reaches, mentioned_code]
+        return extended_call
+
+    def _find_requested(self, loaded_code: Iterable[Plugin], strings: CallStrings) -> set[Plugin]:
+        """Return the loaded code that this run requested, or that one of its strings names.
+
+        A string is enough, because a loader may have kept the plugin from an earlier request.
+        """
+        named_files = _module_files_named_by(_dotted_strings(strings) | strings.argument_strings)
+        requested: set[Plugin] = {ModuleFile(path) for path in named_files}
+        requested.update(_plugins_by_watch.get(self._watch, ()))
+        return requested.intersection(loaded_code)
+
+    def _analyze(
+        self,
+        plugins: Iterable[Plugin],
+        namespaces: Mapping[Plugin, Namespace],
+        words: Collection[str],
+        *,
+        with_source: bool,
+    ) -> Reach:
+        """Find the code and variables that plugins use, starting at the callables in ``words``.
+
+        With ``with_source``, also start at everything else in each module's source file.
+        """
+        entry_points = []
+        for plugin in sorted(plugins, key=str):
+            if isinstance(plugin, Definition):
+                entry_points.append(_EntryPoint(plugin))
+                continue
+
+            names = sorted(word for word in words if callable(namespaces[plugin].get(word)))
+            source = read_or_empty(plugin.path) if with_source else b""
+            entry_points.append(_EntryPoint(plugin, tuple(names), source))
+
+        def build_functions() -> list[FunctionType | None]:
+            return [entry.to_function(namespaces[entry.plugin]) for entry in entry_points]
+
+        return self._keys.reach_of_extra_code(tuple(entry_points), build_functions)
+
+    def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[Caveat]:
+        """Record the hashes of the globals that plugins read, and yield warnings for the others.
+
+        The globals are hashed after the run. That says nothing about the earlier value of a global
+        that the run may have changed, so such a global causes a warning unless it is in the key.
+        """
+        yield from plugin_code.warnings
+
+        all_code = [*call.reaches, plugin_code]
+        for found in _globals_read_by(plugin_code):
+            may_have_changed = any(found.name in reach.altered for reach in all_code)
+            is_in_key = any(found.label in reach.symbols for reach in call.reaches)
+            if not may_have_changed:
+                digest = self._keys.hash_global(found.qualified_name)
+                self._watch.globals[found.qualified_name] = [digest]
+            elif not is_in_key:
+                remedy = "List its inputs in depends_on="
+                yield Caveat(UNNOTICED, f"the {found.label}", remedy, found.qualified_name)
+
+
+def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
+    """Return False if libraries only asked for modules that the key already uses.
+
+    Such requests are common: `torch.compile` asks for the module of each function that it compiles,
+    and `importlib.resources` for a package whose data it reads.
+    """
+    files_used_by_key = {slashed(code.co_filename) for code in strings.codes}
+    for directory in strings.package_directories:
+        files_used_by_key.add(f"{slashed(directory)}/__init__.py")
+
+    # A string such as "models.Net" may select code in such a module that the key does not cover.
+    harmless_files = files_used_by_key - _module_files_named_by(_dotted_strings(strings))
+
+    return any(
+        isinstance(plugin, Definition)
+        or plugin.path not in harmless_files
+        or _was_loaded_by_run(plugin)
+        for plugin in plugins
+    )
+
+
+def _dotted_strings(strings: CallStrings) -> set[str]:
+    return {text for text in strings.all_strings if "." in text or ":" in text}
+
+
+def _paths_of(plugins: Iterable[Plugin]) -> set[str]:
+    return {plugin.path for plugin in plugins if isinstance(plugin, ModuleFile)}
+
+
+def _script_files() -> set[str]:
+    """Return a set with the path of the main script, or an empty set in a notebook."""
+    return _module_files_named_by([SCRIPT])
+
+
+def _module_files_named_by(names: Iterable[str]) -> set[str]:
+    """Return the files of the loaded modules that names such as ``a.b`` or ``a.b:Net`` refer to."""
+    paths = set()
+    for name in names:
+        # Every module has ``__name__``, so a module's own name resolves like one of its globals.
+        module, attribute_names = module_and_path(name.replace(":", ".") + ".__name__")
+        namespace = globals_in(module)
+        path = file_of(namespace)
+        if path and attribute_names[0] in namespace:
+            paths.add(path)
+    return paths
+
+
+def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Namespace]:
+    """Return the plugins and all other loaded modules of the user's, each with its globals.
+
+    The script is omitted, and so are the packages whose source files are all in the call's key.
+    """
+    # A plugin that was run by `runpy`, or that is a single definition, has no module of its own.
+    namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
+
+    for module in list(sys.modules.values()):
+        path = file_of(globals_in(module))
+        if not path:
+            continue
+
+        package = package_with(module)
+        if not package or package == SCRIPT or call.has_source_of(package):
+            namespaces.pop(ModuleFile(path), None)
+        else:
+            namespaces[ModuleFile(path)] = globals_in(module)
+    return namespaces
+
+
+def _paths_for_missing_modules(requested_modules: set[str]) -> Iterator[str]:
+    """Yield the paths at which the user could add the requested modules that were not found."""
+    for name in requested_modules.difference(sys.modules):
+        package, _, last_part = name.rpartition(".")
+        search_path = directories_of(package) if package else sys.path
+        for directory in search_path:
+            for entry in (last_part, f"{last_part}.py"):
+                path = os_path.join(directory, entry)
+                if not is_in_library(path):
+                    yield path
+
+
+def _find_filled_helpers() -> set[Any]:
+    """Return the functions under `functools.cache` in the user's modules that hold any result."""
+    helpers = set()
+    for module in sys.modules.copy().values():
+        if package_with(module):
+            for value in list(globals_in(module).values()):
+                helper: Any = value
+                if type(value) is LRU_CACHE_WRAPPER and helper.cache_info().currsize:
+                    helpers.add(helper)
+    return helpers
+
+
+class _Global(NamedTuple):
+    """A global or class attribute that a plugin reads.
+
+    Attributes:
+        label: Its name in messages, such as "global config.RATE".
+        qualified_name: The name by which a hit looks it up, such as ``config.RATE``.
+        name: Its name within its module or class, such as ``RATE``.
+    """
+
+    label: str
+    qualified_name: str
+    name: str
+
+
+def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
+    """Yield the globals and class attributes that plugins read, and that a hit can look up."""
+    class_names: dict[object, str] = {
+        id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.kinds
+    }
+
+    for label, variable in plugin_code.variables.items():
+        owner, name = variable.place
+        if not name or variable.summary:
+            continue  # It is not a variable, or its whole package is covered by its source files.
+
+        is_in_class = owner in class_names
+        qualified_name = f"{class_names[owner]}.{name}" if is_in_class else label.partition(" ")[2]
+        module, attribute_names = module_and_path(qualified_name)
+
+        # At a hit, a module that a run has loaded is missing, so only its source can be checked.
+        path = file_of(globals_in(module))
+        if not path or _was_loaded_by_run(ModuleFile(path)):
+            continue
+
+        # Methods are covered by their source, too. A run changes the caches that they hold.
+        value = static_attribute(module, attribute_names)
+        is_method = is_in_class and hasattr(type(value), "__get__")
+        if not is_method:
+            yield _Global(label, qualified_name, name)
+
+
+# --- presenting a plugin to the analysis of functions ---------------------------------------------
+
+
+class _EntryPoint(NamedTuple):
+    """The parts of a plugin from which the search for its code and variables starts.
+
+    Attributes:
+        names: The functions and classes of a module that the call mentions.
+        source: The module's source, if all of its code is to be searched.
+    """
+
+    plugin: Plugin
+    names: tuple[str, ...] = ()
+    source: bytes = b""
+
+    def to_function(self, namespace: Namespace) -> FunctionType | None:
+        """Return a function that uses these parts of the plugin, or None if its source is invalid.
+
+        The function is never called. It exists because the analysis of keys works on functions.
+        """
+        file_name = str(self.plugin)
+        try:
+            if isinstance(self.plugin, Definition):
+                statements = [_import_statement_for(self.plugin)]
+            else:
+                statements = _statements_run_on_import(ast.parse(self.source, file_name))
+                statements += [_statement_reading(name) for name in self.names]
+
+            module = ast.Module(statements, type_ignores=[])
+            return FunctionType(_compile_without_star_imports(module, file_name), namespace)
+        except (SyntaxError, ValueError):
+            return None
+
+
+def _import_statement_for(definition: Definition) -> ast.stmt:
+    statement = ast.ImportFrom(definition.module, [ast.alias(definition.name)], level=0)
+    return ast.fix_missing_locations(statement)
+
+
+def _statement_reading(name: str) -> ast.stmt:
+    return ast.fix_missing_locations(ast.Expr(ast.Name(name, ast.Load())))
+
+
+def _statements_run_on_import(module: ast.Module) -> list[ast.stmt]:
+    """Return a module's top-level statements, without the body of ``if __name__ == ...``."""
+    statements = []
+    for statement in module.body:
+        if isinstance(statement, ast.If) and _tests_module_name(statement.test):
+            statements += statement.orelse
+        else:
+            statements.append(statement)
+    return statements
+
+
+def _tests_module_name(condition: ast.expr) -> bool:
+    """Return whether a condition begins with ``__name__ ==``."""
+    match condition:
+        case ast.Compare(left=ast.Name(id="__name__"), ops=[ast.Eq(), *_]):
+            return True
+        case ast.BoolOp(values=[first, *_]):
+            return _tests_module_name(first)
+    return False
+
+
+def _compile_without_star_imports(module: ast.Module, file_name: str) -> CodeType:
+    """Compile a module, with each ``import *`` changed to import all names that the module reads.
+
+    The analysis follows imports by name, and would otherwise miss where those names come from.
+    """
+    code = compile(module, file_name, "exec")
+    star_imports = [
+        node
+        for node in ast.walk(module)
+        if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"
+    ]
+    if not star_imports:
+        return code
+
+    names = ["__name__", *sorted(analyze(code).names_read)]  # An import needs at least one name.
+    for node in star_imports:
+        node.names = [ast.copy_location(ast.alias(name), node) for name in names]
+    return compile(module, file_name, "exec")
+
+
+# --- source files that were edited after their import ---------------------------------------------
+
+
+class _LoadTime(NamedTuple):
+    """When a module was loaded.
+
+    Attributes:
+        identity: An object that is replaced whenever the module is loaded again.
+        time_ns: A Unix time at which the module's file is assumed to have matched its code.
+    """
+
+    identity: object
+    time_ns: int
+
+
+_load_times: Recent[str, _LoadTime] = Recent(MAX_MODULES)  # by the path of the source file
+
+
+def _check_not_edited_since_import(paths: Collection[str]) -> None:
+    """Raise SerializationError if one of these files no longer holds the code that was loaded.
+
+    The result of the old code would otherwise be stored with the hash of the new file.
+    """
+    for module in sys.modules.copy().values():
+        namespace = globals_in(module)
+        path = file_of(namespace)
+        if path is None or path not in paths:
+            continue
+
+        status = status_of(path)
+        if status and status.st_ctime_ns > _load_time_ns(path, namespace):
+            raise SerializationError(f"{path} was edited after its import; reload it, or restart")
+
+
+def _load_time_ns(path: str, namespace: Namespace) -> int:
+    """Estimate when a module was loaded, which Python does not record."""
+    identity = _identity_of_load(namespace)
+    earlier = _load_times.get(path)
+    if earlier is not None and earlier.identity is identity:
+        return earlier.time_ns
+
+    bytecode_status = status_of(namespace.get("__cached__") or "")
+    if bytecode_status:
+        # Importing an edited module rewrites its bytecode file.
+        time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
+    elif namespace.get("__name__") == SCRIPT and earlier is None:
+        time_ns = _PROCESS_START_NS
+    else:
+        time_ns = time.time_ns()
+
+    _load_times.put(path, _LoadTime(identity, time_ns))
+    return time_ns
+
+
+def _identity_of_load(namespace: Namespace) -> object:
+    """Return an object among a module's globals that is replaced when the module is reloaded."""
+    spec = namespace.get("__spec__")
+    if spec:
+        return spec
+
+    # A script has no spec, but IPython's ``%run`` replaces its functions and classes.
+    for value in list(namespace.values()):
+        if package_with(value) == SCRIPT:
+            return value
+    return None

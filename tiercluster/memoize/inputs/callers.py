@@ -1,0 +1,110 @@
+"""Inspects the stack to find out whose code has accessed a file or an environment variable.
+
+The standard library only acts on behalf of others. So the *caller* is the nearest frame outside
+it: either the user's code or a third-party library.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum, auto
+from functools import lru_cache
+from types import FrameType
+
+from tiercluster.memoize.code.origins import (
+    MAX_MODULES,
+    STANDARD_LIBRARY,
+    THIS_LIBRARY,
+    is_in_library,
+    is_user_frame,
+)
+from tiercluster.platforms.paths import slashed
+
+from .watching import Caller, run_job
+
+_EVENT_LOOP_FILE = "/asyncio/events.py"
+# These open modules, source lines for tracebacks, and the client's credentials, but never data.
+_MACHINERY_FILES = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
+
+
+class CodeRole(Enum):
+    """The part that the code in a source file plays when it appears on the stack."""
+
+    TIERCLUSTER = auto()
+    EVENT_LOOP = auto()
+    MACHINERY = auto()  # the import system and the like
+    STANDARD_LIBRARY = auto()
+    APPLICATION = auto()  # the user's code or a third-party library
+
+
+@lru_cache(MAX_MODULES)
+def role_of(source_file: str) -> CodeRole:
+    """Classify a source file by its path."""
+    source_file = slashed(source_file)
+    if source_file.startswith(THIS_LIBRARY):
+        return CodeRole.TIERCLUSTER
+    if source_file.endswith(_EVENT_LOOP_FILE):
+        return CodeRole.EVENT_LOOP
+    if any(part in source_file for part in _MACHINERY_FILES):
+        return CodeRole.MACHINERY
+    if _is_in_standard_library(source_file):
+        return CodeRole.STANDARD_LIBRARY
+    return CodeRole.APPLICATION
+
+
+def _is_in_standard_library(source_file: str) -> bool:
+    # ``site-packages`` lies inside the directory of the standard library.
+    is_below = source_file.startswith((STANDARD_LIBRARY, "<frozen"))
+    return is_below and "-packages/" not in source_file
+
+
+def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> Caller | None:
+    """Walk up the stack to find out whether the user's code or a library caused an access.
+
+    Return None if the access is not an input, because tiercluster or the import system caused it.
+    With ``ignore_libraries``, also return None if a library caused it.
+    """
+    caller = None
+    while frame is not None and frame.f_code is not run_job.__code__:
+        role = role_of(frame.f_code.co_filename)
+        if role is CodeRole.APPLICATION and caller is None:
+            caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
+            if ignore_libraries and caller is Caller.LIBRARY:
+                return None
+        elif role is CodeRole.TIERCLUSTER:
+            return caller
+        elif role is CodeRole.EVENT_LOOP:
+            break  # The frames further up are unrelated to the current task.
+        elif role is CodeRole.MACHINERY:
+            # What a module reads during its import matters only if it is the user's module.
+            return caller if caller is Caller.USER else None
+        frame = frame.f_back
+
+    # Without a caller, the user passed a standard function, as in ``to_thread(path.read_text)``.
+    return caller or Caller.USER
+
+
+def find_caller_for_file(name: str, frame: FrameType | None) -> Caller | None:
+    """Like `find_caller`, but ignore a library that accesses an installed file."""
+    return find_caller(frame, ignore_libraries=is_in_library(name))
+
+
+def is_inside_standard_function(frame: FrameType | None, functions: Collection[str]) -> bool:
+    """Return whether a frame is inside a call of one of these standard library functions."""
+    while frame is not None and _is_in_standard_library(slashed(frame.f_code.co_filename)):
+        if frame.f_code.co_name in functions:
+            return True
+        frame = frame.f_back
+    return False
+
+
+def has_user_called(frame: FrameType | None, functions: Collection[str]) -> bool:
+    """Return whether the user's code directly called one of these standard library functions."""
+    outermost_function = None
+    while frame is not None and role_of(frame.f_code.co_filename) is CodeRole.STANDARD_LIBRARY:
+        outermost_function = frame.f_code.co_name
+        frame = frame.f_back
+
+    if outermost_function not in functions:
+        return False
+    return find_caller(frame, ignore_libraries=True) is Caller.USER

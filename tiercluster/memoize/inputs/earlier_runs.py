@@ -1,0 +1,79 @@
+"""Remembers the inputs that earlier runs in this process used to set something up.
+
+An API client reads its settings once, during the first call that needs it. Later calls reuse the
+client and read nothing, but their results depend on those settings all the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from types import CodeType, FrameType, FunctionType
+from typing import Final, Generic, TypeVar
+
+from tiercluster.common.recent import Recent
+from tiercluster.common.threads import fork_lock
+from tiercluster.memoize.code.origins import MAX_MODULES, is_user_frame
+
+from .callers import CodeRole, role_of
+from .watching import MAX_WATCHED
+
+T = TypeVar("T")
+
+
+class InputsByCaller(Generic[T]):
+    """Maps the user's functions, and the libraries that they call, to inputs that they once used.
+
+    Attributes:
+        is_empty: Whether nothing has been remembered yet.
+    """
+
+    def __init__(self) -> None:
+        self._inputs: Recent[CodeType | str, frozenset[T]] = Recent(MAX_MODULES)
+        self.is_empty = True
+
+    def remember(self, frame: FrameType | None, used: T, *, for_library: bool) -> None:
+        """Remember an input for the nearest function of the user's on the stack.
+
+        Args:
+            frame: The frame that uses the input.
+            used: The input.
+            for_library: Also remember it for the library that the user's function is calling, so
+                that it applies to every other function that uses this library.
+        """
+        library = None
+        while frame is not None and not is_user_frame(frame):
+            if role_of(frame.f_code.co_filename) is CodeRole.APPLICATION:
+                module = str(frame.f_globals.get("__name__"))
+                library = module.partition(".")[0]
+            frame = frame.f_back
+        if frame is None:
+            return
+
+        self._add(frame.f_code, used)
+        if library and for_library:
+            self._add(library, used)
+
+    def recall(self, functions: Iterable[FunctionType], libraries: Iterable[str]) -> set[T]:
+        """Return the inputs that were remembered for any of these functions or library names."""
+        inputs = set[T]()
+        for function in functions:
+            inputs.update(self._inputs.get(function.__code__) or ())
+        for library in libraries:
+            inputs.update(self._inputs.get(library) or ())
+        return inputs
+
+    def _add(self, caller: CodeType | str, used: T) -> None:
+        with fork_lock():
+            earlier = self._inputs.get(caller) or frozenset()
+            self._inputs.put(caller, add_bounded(earlier, used))
+            self.is_empty = False
+
+
+def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
+    """Return a set with the new item and at most `MAX_WATCHED` of the old ones."""
+    return frozenset((new_item, *islice(items, MAX_WATCHED)))
+
+
+# The environment variables from which libraries have read an endpoint, a region or a model.
+SERVICE_VARIABLES: Final = InputsByCaller[str]()

@@ -1,0 +1,405 @@
+"""Records what Python reports about a running cached function: files, programs and variables.
+
+The audit hook and the wrappers in `patches` call the ``on_...`` functions, in any thread. They must
+call them directly, because these functions find the caller by counting frames.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, Final, TypeVar
+from urllib.parse import unquote, urlsplit
+
+from tiercluster.memoize.bugs import is_bug
+from tiercluster.memoize.code.origins import is_in_library
+from tiercluster.platforms.paths import os_path, slashed
+
+from . import environment, files, watching
+from .callers import find_caller, find_caller_for_file, has_user_called, is_inside_standard_function
+from .earlier_runs import SERVICE_VARIABLES
+from .files import Listing
+from .watching import Caller, active_watches, innermost_watch, watches_of_file, watches_of_variable
+
+_THREAD_POOL_MODULE = "concurrent.futures.thread"
+_SINGLE_VARIABLE_METHODS = ("get", "__contains__")  # of `os.environ`; copying it calls neither
+_GLOB_FUNCTIONS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
+_RESOLVE_FUNCTIONS = ("realpath", "resolve")
+# Their results do not depend on the individual paths that they try.
+_PROBING_FUNCTIONS = _GLOB_FUNCTIONS + _RESOLVE_FUNCTIONS
+# A hook may be given a file descriptor or an invalid path, which must not fail the user's call.
+_BAD_PATH_ERRORS = (TypeError, ValueError, OSError)
+
+Handler = TypeVar("Handler", bound=Callable[..., None])
+
+HANDLERS: Final[dict[str, list[Callable[..., None]]]] = {}  # by the name of the audit event
+
+
+def handles(*events: str) -> Callable[[Handler], Handler]:
+    """Register the decorated function for audit events that are raised during a watched run.
+
+    The function is called with the frame that raised the event, followed by the event's arguments.
+    """
+
+    def register(handler: Handler) -> Handler:
+        for event in events:
+            HANDLERS.setdefault(event, []).append(handler)
+        return handler
+
+    return register
+
+
+def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Pass an audit event to its handlers, if this thread or task works for a cached function."""
+    if active_watches():
+        with _deferring_bugs(), suppress(*_BAD_PATH_ERRORS):
+            for handler in HANDLERS[event]:
+                handler(sys._getframe(2), *arguments)
+
+
+@contextmanager
+def _deferring_bugs() -> Iterator[None]:
+    """Catch internal errors of our hooks, to raise them only after the user's function ends."""
+    try:
+        yield
+    except Exception as error:
+        if not is_bug(error):
+            raise
+        for watch in active_watches():
+            watch.bug = error
+
+
+# --- files ----------------------------------------------------------------------------------------
+
+
+@handles("open")
+def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
+    """Record an opened file as read, written or both, depending on the flags of `os.open`."""
+    name = os.fsdecode(path)
+    # Reads by the import system are ignored, but `pkgutil.get_data` uses it to read data files.
+    is_package_data = frame.f_code.co_qualname == "FileLoader.get_data"
+    caller = find_caller_for_file(name, frame.f_back if is_package_data else frame)
+    if caller is None:
+        return
+
+    for watch in watches_of_file(name):
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            watch.record_write(name, caller)
+        elif flags & os.O_WRONLY:
+            watch.record_write(name, caller, is_append=True)
+        else:
+            watch.record_read(name, caller)
+            if watch.read_listener is not None:
+                watch.read_listener.on_file_read(frame, os_path.abspath(name))
+            if flags & os.O_RDWR:
+                watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
+
+
+@handles("sqlite3.connect")
+def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
+    """Record the file of an SQLite database, which may be given as a path or a ``file:`` URI."""
+    name = os.fsdecode(database)
+    if name.startswith("file:"):
+        name = slashed(unquote(urlsplit(name).path))
+    if name in ("", ":memory:"):
+        return
+
+    caller = find_caller(frame)
+    if caller is not None:
+        for watch in watches_of_file(name):
+            watch.record_read(name, caller, is_database=True)
+
+
+@handles("os.rename")
+def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object) -> None:
+    """Record the target of a rename as written, since that is how files are saved atomically."""
+    caller = find_caller(frame)
+    if caller is None:
+        return
+
+    name = os.fsdecode(target)
+    for watch in watches_of_file(name):
+        watch.record_write(name, caller)
+        if os_path.isdir(source):
+            watch.record_new_directory(name)
+
+
+@handles("_winapi.CopyFile2")
+def _on_windows_copy(frame: FrameType, source: Any, target: Any, flags: object) -> None:
+    """Record the files of `shutil.copy2`, which opens neither of them in Python on Windows."""
+    _on_open(frame, source, mode=None, flags=os.O_RDONLY)
+    _on_open(frame, target, mode=None, flags=os.O_WRONLY | os.O_TRUNC)
+
+
+@handles("os.mkdir")
+def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
+    for watch in active_watches():
+        watch.record_new_directory(os.fsdecode(path))
+
+
+# --- directory listings ---------------------------------------------------------------------------
+
+
+@handles("os.listdir", "os.scandir")
+def _on_listdir(frame: FrameType, path: Any) -> None:
+    # A glob lists whole directories, but depends only on the names that match its pattern.
+    if not is_inside_standard_function(frame, _GLOB_FUNCTIONS):
+        directory = slashed(os.fsdecode(path or "."))
+        _record_listing(frame, Listing(directory, "*"))
+
+
+@handles("glob.glob/2")
+def _on_glob(frame: FrameType, pattern: Any, recursive: bool, root: Any, dir_fd: object) -> None:
+    _record_listing(frame, Listing.from_glob(os.fsdecode(pattern), os.fsdecode(root or "")))
+
+
+@handles("pathlib.Path.glob")
+def _on_path_glob(frame: FrameType, directory: Any, pattern: Any) -> None:
+    _record_listing(frame, Listing.from_glob(os.fspath(pattern), os.fspath(directory)))
+
+
+@handles("pathlib.Path.rglob")
+def _on_path_rglob(frame: FrameType, directory: Any, pattern: Any) -> None:
+    _on_path_glob(frame, directory, f"**/{pattern}")
+
+
+def _record_listing(frame: FrameType, listing: Listing) -> None:
+    caller = find_caller_for_file(f"{listing.directory}/", frame)
+    if caller is not None:
+        for watch in watches_of_file(listing.directory):
+            watch.record_listing(listing, caller)
+
+
+# --- tests for files, which raise no audit event --------------------------------------------------
+
+
+def on_stat(path: Any, dir_fd: int | None, result: object) -> None:
+    """Record a call of `os.stat`, `os.lstat` or `os.access`. ``result`` is None if it failed."""
+    if not innermost_watch():
+        return
+    frame = sys._getframe(1).f_back
+    if frame is None:
+        return
+
+    try:
+        if result:
+            _record_existing_path(frame, path, dir_fd, getattr(result, "st_mode", 0))
+        else:
+            _record_missing_path(frame, os.fsdecode(path), dir_fd)
+    except Exception:
+        # The contexts are entered only after an error, because that is too slow for every call.
+        with _deferring_bugs(), suppress(*_BAD_PATH_ERRORS):
+            raise
+
+
+def _record_existing_path(frame: FrameType, path: Any, dir_fd: int | None, mode: int) -> None:
+    """Record a successful `os.stat`, according to the purpose for which it was called."""
+    if stat.S_ISLNK(mode):
+        if has_user_called(frame, _RESOLVE_FUNCTIONS):
+            name = os.fsdecode(path)
+            for watch in watches_of_file(name):
+                watch.record_resolved_link(name)
+
+    elif has_user_called(frame, files.EXISTENCE_TESTS):
+        name = os.fsdecode(path)
+        for watch in watches_of_file(name):
+            watch.record_existence_test(name)
+
+    elif stat.S_ISREG(mode) and dir_fd is None:
+        _record_examined_file(frame, os.fsdecode(path))
+
+
+def _record_examined_file(frame: FrameType, name: str) -> None:
+    """Record a file whose status was requested, as libraries do before reading it natively."""
+    if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
+        return
+    if find_caller(frame) is not None:
+        for watch in watches_of_file(name):
+            watch.record_examined_file(name)
+
+
+def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> None:
+    """Record a path that was not found, since the result may change once it exists."""
+    if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
+        return
+
+    if dir_fd is not None and not os_path.isabs(name):
+        directory = _path_of_descriptor(dir_fd)
+        if directory is None:
+            return
+        name = os_path.join(directory, name)
+
+    caller = find_caller(frame)
+    if name and caller is not None:
+        for watch in watches_of_file(name):
+            watch.record_missing(name, caller)
+
+
+def _path_of_descriptor(descriptor: int) -> str | None:
+    """Return the path of a file descriptor, or None unless a running cached function opened it."""
+    status = os.fstat(descriptor)
+    for watch in active_watches():
+        for path, read in list(watch.read.items()):
+            if read.status and os_path.samestat(read.status, status):
+                return path
+    return None
+
+
+# --- programs and threads -------------------------------------------------------------------------
+
+
+@handles("subprocess.Popen")
+def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: object) -> None:
+    _record_command(frame, arguments)
+
+
+@handles("os.system")
+def _on_system(frame: FrameType, command: Any) -> None:
+    _record_command(frame, command)
+
+
+@handles("os.fork")
+def _on_fork(frame: FrameType) -> None:
+    """Record a program that is started by gevent's copy of `Popen`, which raises no other event."""
+    for outer_frame, _ in walk_stack(frame):
+        if outer_frame.f_code.co_qualname == "Popen._execute_child":
+            _record_command(frame, outer_frame.f_locals.get("args", ()))
+
+
+def _record_command(frame: FrameType, command: Any) -> None:
+    """Record the arguments of a program that is being started, since they may name its files."""
+    # A library counts as a caller, too: Sentry, for example, wraps the user's calls of `Popen`.
+    if find_caller(frame) is None:
+        return
+
+    raw_arguments = command if isinstance(command, list | tuple) else [command]
+    arguments = [slashed(os.fsdecode(argument)) for argument in raw_arguments]
+    # An argument may be a whole shell command, or an option such as ``--input=data.csv``.
+    words = re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
+
+    for watch in active_watches():
+        if len(watch.command_words) < watching.MAX_WATCHED:
+            watch.command_words.update(arguments, words)
+
+
+def on_thread_start(thread: threading.Thread) -> None:
+    """Make a new thread work for the cached functions that start it.
+
+    The threads of a pool are skipped, because they may go on to work for other functions. Each of
+    their jobs is wrapped by `bind_to_active_watches` instead.
+    """
+    watches = active_watches()
+    if not watches:
+        return
+
+    starter = sys._getframe(1).f_back
+    if starter is not None and starter.f_globals.get("__name__") == _THREAD_POOL_MODULE:
+        return
+    with _deferring_bugs():
+        watching.assign_thread(thread, watches)
+
+
+# --- imports and pickles --------------------------------------------------------------------------
+
+
+@handles("import")  # `patches` also raises it for `import_module`, even if the module is loaded.
+def _on_import(frame: FrameType, module: str, *details: object) -> None:
+    for watch in active_watches():
+        watch.imports.add(module)
+
+
+@handles("pickle.find_class")
+def _on_unpickle_class(frame: FrameType, module: str, name: str) -> None:
+    unaware_watches = [watch for watch in active_watches() if (module, name) not in watch.unpickled]
+    if unaware_watches and find_caller(frame) is not None:
+        for watch in unaware_watches:
+            watch.unpickled.add((module, name))
+
+
+# --- environment variables ------------------------------------------------------------------------
+
+
+@handles("os.putenv", "os.unsetenv")
+def _on_set_variable(frame: FrameType, key: Any, value: object = None) -> None:
+    name = os.fsdecode(key)
+    for watch in active_watches():
+        watch.original_values.setdefault(name, os.environ.get(name))
+
+
+def on_environment_iteration(names: Iterable[str]) -> None:
+    """Record an iteration over `os.environ`, which has the variables ``names``."""
+    watches = active_watches()
+    if not watches:
+        return
+
+    with _deferring_bugs():
+        caller = find_caller(sys._getframe(1).f_back)
+        if caller is not None:
+            names = list(names)
+            for watch in watches:
+                watch.record_environment_iteration(names, caller)
+
+
+def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: str) -> None:
+    """Record a read of ``environ[name]``. ``get_item`` is the unpatched ``__getitem__``."""
+    watch = innermost_watch()
+    if watch is None:
+        return
+
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
+    recorded_caller = watch.fully_recorded.get(name)
+    if recorded_caller is Caller.USER:
+        return
+    frame = sys._getframe(1).f_back
+    if frame is None:
+        return
+
+    try:
+        caller = find_caller(frame, ignore_libraries=recorded_caller is Caller.LIBRARY)
+        if caller is not None:
+            value = None
+            with suppress(KeyError):
+                value = get_item(environ, name)
+            watch.fully_recorded[name] = _record_variable(frame, name, value, caller)
+    except Exception:
+        # The context is entered only after an error, because it would double the cost of a read.
+        with _deferring_bugs():
+            raise
+
+
+def _record_variable(
+    frame: FrameType, name: str, value: str | None, caller: Caller
+) -> Caller | None:
+    """Record a read of an environment variable in all active watches.
+
+    Return the lowest `Caller` that the watches now have for it, or None if any of them has none.
+    """
+    may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
+    recorded_callers = []
+    is_recorded_by_all = True
+    for watch in watches_of_variable(name):
+        if may_be_copying:
+            watch.record_environment_item(name, value, caller)
+        else:
+            watch.record_variable(name, value, caller)
+
+        if name in watch.variables:
+            recorded_callers.append(watch.variables[name].caller)
+        else:
+            is_recorded_by_all = False
+        if caller is Caller.USER and watch.read_listener is not None:
+            watch.read_listener.on_variable_read(frame, name)
+
+    if not is_recorded_by_all:
+        return None
+    if caller is Caller.LIBRARY and environment.selects_service(name):
+        # The library may keep an API client with this setting, and reuse it in later runs.
+        SERVICE_VARIABLES.remember(frame, name, for_library=True)
+    return min(recorded_callers, default=Caller.USER)

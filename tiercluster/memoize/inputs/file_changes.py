@@ -1,0 +1,140 @@
+"""Works out which files have changed during a run of a cached function, and who changed them.
+
+Python reports only its own writes. For native code and other processes, this has to guess.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import cached_property
+
+from tiercluster.common.file_stamps import stamp_of
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.platforms.files import open_for_writing
+from tiercluster.platforms.paths import os_path
+
+from . import files
+from .files import path_and_parents
+from .named_files import CallStrings
+from .watching import Caller, Watch
+
+# The names of functions and SQL commands that may write files without Python's knowledge.
+_NATIVE_WRITER = lazy_pattern(
+    r"(im)?write(?!_text|_bytes)\w*|\w*Writer|(sink|save|dump|export|create_|download)\w*|COPY"
+    r"|copy\w+|to_(csv|json|excel|pickle|parquet|file|hdf|netcdf|feather|zarr|disk|raster)"
+    r"|Pool|Process\w*Executor|Parallel"
+)
+# A file of these formats may be read while the program still has it open for writing.
+_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
+
+
+class FileChanges:
+    """The files that one finished run has read and written.
+
+    A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
+
+    Attributes:
+        read: The files that Python opened for reading, by path.
+        written: The files that Python wrote without reading them first, by path.
+        real_paths: The path for each absolute name.
+    """
+
+    def __init__(self, watch: Watch, strings: CallStrings) -> None:
+        self._watch = watch
+        self._strings = strings
+        self.real_paths = files.RealPaths()
+        # These are copies, since a thread of the run may still be adding to the originals.
+        self.read = dict(watch.read)
+        self.written = dict(watch.written)
+
+    def path_of(self, name: str) -> str:
+        """Make a name absolute, and resolve its symbolic links."""
+        return self.real_paths[self._watch.absolute(name)]
+
+    def has_changed(self, path: str) -> bool:
+        """Return whether a file changed after the run opened it, or else after the run began."""
+        status = files.status_of(path)
+
+        read = self.read.get(path)
+        if read is not None:
+            stamp_before = stamp_of(read.status) if read.status else None
+            stamp_now = stamp_of(status) if status else None
+            return stamp_before != stamp_now
+
+        if path in self.added_or_removed:
+            return True
+        if status is None or status.st_size == 0:
+            return False
+        return self._watch.began_ns < files.changed_at_ns(path, status) <= time.time_ns()
+
+    @cached_property
+    def added_or_removed(self) -> set[str]:
+        """The paths that appeared in or vanished from a `Path` argument during the run."""
+        names = [name for old in self._watch.snapshots for name in old.find_added_or_removed()]
+        return {self.real_paths[name] for name in names}
+
+    def is_in_new_directory(self, path: str) -> bool:
+        """Return whether a path is, or lies in, a directory that the run created."""
+        created = self._watch.created_directories
+        return bool(created) and not created.isdisjoint(path_and_parents(path))
+
+    def is_output(self, path: str) -> bool:
+        """Return whether the run wrote a file, or probably did so through native code."""
+        if path in self.written or self.is_in_new_directory(path):
+            return True
+
+        may_have_written = (
+            self.may_write_natively or os_path.dirname(path) in self._library_output_directories
+        )
+        return may_have_written and path not in self.read and self.has_changed(path)
+
+    @cached_property
+    def may_write_natively(self) -> bool:
+        """Whether the code suggests that the run may write files without Python's knowledge.
+
+        The operating system does not tell who changed a file. If nothing suggests that the run did,
+        somebody else must have edited an input, and the result is not stored.
+        """
+        code_strings = self._strings.code_strings
+        has_write_mode = "w" in code_strings  # as in ``h5py.File(path, "w")``
+        if self._watch.command_words or has_write_mode:
+            return True
+
+        # The first letters of a string may be an SQL command, as in "COPY sales TO 'out.csv'".
+        sql_commands = [text.lstrip()[:5].upper().strip() for text in code_strings]
+        words = [*self._strings.identifiers, *sql_commands]
+        return any(map(_NATIVE_WRITER().fullmatch, words))
+
+    @cached_property
+    def _library_output_directories(self) -> set[str]:
+        """The directories in which a library wrote a file, and may have written more natively."""
+        return {
+            os_path.dirname(path)
+            for path, write in self.written.items()
+            if write.caller is Caller.LIBRARY
+        }
+
+    @cached_property
+    def modified_directories(self) -> set[str]:
+        """The directories in or below which the run wrote a file or created a directory."""
+        new_paths = (*self.written, *self._watch.created_directories)
+        return {parent for path in new_paths for parent in path_and_parents(os_path.dirname(path))}
+
+    def is_log(self, path: str) -> bool:
+        """Return whether the run appended to a file, or the process has it open for writing.
+
+        Only the first call is seen to open a log; later calls write to the open file.
+        """
+        if path in self.written:
+            return path in self._watch.appended
+        if path.endswith(_TABLE_SUFFIXES):
+            return False
+
+        status = files.status_of(path)
+        if status is None:
+            return False
+        return (status.st_dev, status.st_ino) in self._inodes_open_for_writing
+
+    @cached_property
+    def _inodes_open_for_writing(self) -> set[tuple[int, int]]:
+        return open_for_writing()

@@ -1,0 +1,193 @@
+"""Works out whether a cached function chose particular files from a folder, or may have read all.
+
+A function that opens ``photos/7.jpg`` has *chosen* that file, and does not depend on the other
+``*.jpg`` files in ``photos``. Otherwise, one new photo would recompute the results for all photos.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+from itertools import dropwhile, islice
+from typing import Final
+
+from tiercluster.platforms.paths import os_path
+
+from . import named_files
+from .file_changes import FileChanges
+from .files import Listing, path_and_parents
+from .folders import file_type_of
+from .named_files import CallStrings, is_specific_path
+from .watching import ListingResult, Watch
+
+# The key covers the code that matters, so these are not inputs just because they lie in a folder.
+SOURCE_TYPES: Final = frozenset(("*.py", "*.ipynb"))
+
+
+class FileChoices:
+    """The files that one finished run chose from folders, listings and the matches of f-strings.
+
+    Args:
+        watch: What Python was seen to use during the run.
+        strings: The strings in the call's code and arguments.
+        changes: The files that the run read and wrote.
+        listings: The directory listings that the run made.
+        files_in_key: The names of the files that the call's key already covers.
+        named: The names of the existing files that the call gives in full.
+    """
+
+    def __init__(
+        self,
+        watch: Watch,
+        strings: CallStrings,
+        changes: FileChanges,
+        *,
+        listings: Mapping[Listing, ListingResult],
+        files_in_key: Iterable[str],
+        named: Sequence[str],
+    ) -> None:
+        self._watch = watch
+        self._strings = strings
+        self._changes = changes
+        self._listings = listings
+        self._files_in_key = files_in_key
+        self._named = named
+
+    def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
+        """Return the files that the run chose in or below a folder, by type, opened ones first."""
+        return self._choices_by_folder.get(folder_path, {})
+
+    def chosen_matches(self, template: Listing) -> list[str]:
+        """Return the paths that match an f-string, and that the run chose or chose files from."""
+        used = [*self._opened_choices, *self._written_names]
+        chosen = self._without_hard_coded(template.matches_among(used))
+        if chosen:
+            return chosen
+
+        # Being named is weaker evidence than being opened, so it narrows only a large set of files.
+        named = [*self._named, *self._strings.named_directories]
+        chosen = self._without_hard_coded(template.matches_among(named))
+        if not chosen:
+            return []
+        has_many_matches = any(islice(template.iter_paths(), named_files.MAX_GUESSED, None))
+        return chosen if has_many_matches else []
+
+    def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
+        """Drop the listed files that the run passed over in favour of others of the same type.
+
+        If it opened no file of some type, native code may have read them all, so they are kept.
+        """
+        opened = self._opened_among(names)
+
+        # A run may open one file itself, and have workers or other programs read all of them.
+        narrowed_types = set[str]()
+        if not (self._watch.has_workers or self._watch.command_words):
+            chosen = [name for name in opened if not self._is_sample(name)]
+            narrowed_types = {file_type_of(name) for name in self._without_hard_coded(chosen)}
+
+        # Listing the whole project does not make its source files inputs.
+        if listing.pattern.endswith("*") and not is_specific_path(listing.directory):
+            narrowed_types |= SOURCE_TYPES
+
+        return [
+            name for name in names if name in opened or file_type_of(name) not in narrowed_types
+        ]
+
+    def may_read_unopened(self, names: Sequence[str]) -> bool:
+        """Return whether native code may have read files like these, which a value names.
+
+        That is unlikely if Python itself opened a file of each of their types in their folder.
+        """
+        parent_sets = [
+            set(path_and_parents(os_path.dirname(self._watch.absolute(name)))) for name in names
+        ]
+        common_parent = max(set.intersection(*parent_sets), default="/")
+
+        opened_types = set()
+        for file_type, chosen in self.chosen_in(self._changes.real_paths[common_parent]).items():
+            if self._changes.path_of(chosen[0]) in self._changes.read:
+                opened_types.add(file_type)
+        if not opened_types:
+            return True
+
+        named_types = {file_type_of(name) for name in names if os_path.isfile(name)}
+        return not named_types.issubset(opened_types)
+
+    def is_log_or_output_for_call(self, name: str) -> bool:
+        """Return whether a file is the program's log, or an output named after an argument."""
+        path = self._changes.path_of(name)
+        if self._changes.is_log(path):
+            return True
+        return self._changes.is_output(path) and self._strings.is_named_after_argument(name)
+
+    def is_opened(self, name: str) -> bool:
+        """Return whether the run opened this file, or a file below this directory."""
+        return self._watch.absolute(name) in self._opened_and_parents
+
+    @cached_property
+    def _choices_by_folder(self) -> dict[str, dict[str, list[str]]]:
+        """The names of the chosen files, by the path of each folder above them and by file type."""
+        varying = set(filter(self._strings.may_vary_between_calls, self._opened_choices))
+
+        choices: dict[str, dict[str, list[str]]] = {}
+        for name in (*self._opened_choices, *self._named, *self._written_names):
+            entries = path_and_parents(self._watch.absolute(name))
+            if name not in varying:
+                # ``out/run7/model.pt`` is a hard-coded name in ``run7``, but a choice in ``out``.
+                entries = dropwhile(self._strings.is_hard_coded, entries)
+
+            for entry in entries:
+                folder_path = self._changes.real_paths[os_path.dirname(entry)]
+                by_type = choices.setdefault(folder_path, {})
+                by_type.setdefault(file_type_of(name), []).append(name)
+        return choices
+
+    @cached_property
+    def _written_names(self) -> list[str]:
+        return [write.name for write in self._changes.written.values()]
+
+    @cached_property
+    def _opened(self) -> list[str]:
+        """The names of the files that Python has read, or that the key covers."""
+        read_names = [read.name for read in self._changes.read.values() if read.status]
+        return [name for name in (*read_names, *self._files_in_key) if os_path.isfile(name)]
+
+    @cached_property
+    def _opened_and_parents(self) -> set[str]:
+        absolute_names = map(self._watch.absolute, self._opened)
+        return {path for name in absolute_names for path in path_and_parents(name)}
+
+    @cached_property
+    def _opened_choices(self) -> list[str]:
+        """The opened files, except those that may be mere samples of what others have read."""
+        if self._watch.has_workers:
+            return [name for name in self._opened if self._strings.is_named_after_argument(name)]
+        return [name for name in self._opened if not self._is_sample(name)]
+
+    def _is_sample(self, name: str) -> bool:
+        return self._watch.absolute(name) in self._samples
+
+    @cached_property
+    def _samples(self) -> set[str]:
+        """The first file of each listing, if the run opened no other file in that listing.
+
+        Code often opens the first file to read its header, and then hands all files to a library.
+        """
+        if "0" in self._strings.argument_strings:
+            return set()  # The argument is probably an index, which really chose the first file.
+
+        samples = set[str]()
+        for listing, result in self._listings.items():
+            names = listing.paths_of(result.names)
+            if names and self._opened_among(names) == {names[0]}:
+                first_file = self._watch.absolute(names[0])
+                if not self._strings.is_named_after_argument(first_file):
+                    samples.add(first_file)
+        return samples
+
+    def _opened_among(self, names: Iterable[str]) -> set[str]:
+        return {name for name in names if self.is_opened(name)}
+
+    def _without_hard_coded(self, names: Iterable[str]) -> list[str]:
+        """Drop hard-coded names such as ``labels.csv``, which say nothing about other files."""
+        return [name for name in names if not self._strings.is_hard_coded(name)]

@@ -1,0 +1,157 @@
+"""Stores the paths of a cached function's input files so that they work in any checkout.
+
+A colleague who calls the same function has the project in another directory. Their check of a
+result must look at the files that their own run would read.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from os import pardir
+from typing import NamedTuple
+
+from tiercluster.platforms.paths import os_path
+
+from .named_files import ABSOLUTE_PATH_FUNCTIONS, CallStrings
+from .traces import InputChecker, Root
+from .watching import Watch
+
+
+class Location(NamedTuple):
+    """A place at which another checkout has to check a file.
+
+    Attributes:
+        root: The directory that ``name`` is relative to.
+        name: The rest of the path.
+        is_required: Whether the file must be there. If not, it only must not differ.
+    """
+
+    root: Root
+    name: str
+    is_required: bool = True
+
+
+class Relocator:
+    """Guesses how one run built its paths, and so where another checkout would look for them."""
+
+    def __init__(self, watch: Watch, strings: CallStrings, checker: InputChecker) -> None:
+        self._watch = watch
+        self._strings = strings
+        self._checker = checker
+        self._project = checker.project
+
+    def locations_of(self, name: str) -> Iterator[Location]:
+        """Yield each place where a run in another checkout might look for the file ``name``."""
+        if not os_path.isabs(name):
+            yield Location(Root.NONE, name)
+            return
+
+        rooted = self._relative_to_root(name)
+        is_hard_coded = name.startswith(self._hard_coded_prefixes)
+        if is_hard_coded:
+            yield Location(Root.NONE, name)
+        else:
+            yield from self._locations_of_built_path(name, rooted)
+
+        if self._project and rooted.root is not Root.PROJECT:
+            beside_project = self._location_beside_project(
+                name, rooted, is_hard_coded=is_hard_coded
+            )
+            if beside_project is not None:
+                yield beside_project
+
+    def _locations_of_built_path(self, path: str, rooted: Location) -> list[Location]:
+        """Return the locations of an absolute path that the code does not spell out.
+
+        Libraries make paths absolute, so this one may have been relative to the working directory.
+        It is then checked in both places, and need not exist in the less likely one.
+        """
+        relative_path = os_path.relpath(path, self._watch.directory or "/")
+        first_segment = relative_path.partition("/")[0]
+        if first_segment not in self._first_segments:
+            return [rooted]
+
+        if rooted.root is Root.PROJECT:
+            return [rooted, Location(Root.NONE, relative_path, is_required=False)]
+        return [Location(Root.NONE, relative_path), rooted._replace(is_required=False)]
+
+    def _location_beside_project(
+        self, path: str, rooted: Location, *, is_hard_coded: bool
+    ) -> Location | None:
+        """Locate a path outside the project relative to the project, if it may be built that way.
+
+        1. /a/project/train.py reads ``Path(__file__).parents[1] / "data.csv"``, so /a/data.csv.
+        2. The same script in /b/project has the same key, but would read /b/data.csv.
+        3. If only /a/data.csv were checked, the second script would get the result for that file.
+        """
+        uses_module_path = "__file__" in self._strings.identifiers
+        if not uses_module_path and (is_hard_coded or not self._knows_project_path):
+            return None
+
+        relative_path = os_path.relpath(path, self._project)
+        segments_down = [segment for segment in relative_path.split("/") if segment != pardir]
+        first_segment_down = segments_down[0] if segments_down else ""
+
+        # If the code spells out the way down, a colleague who has nothing there must get a miss.
+        is_built_from_home = rooted.root is Root.HOME and self._strings.uses_home_directory
+        has_other_origin = is_hard_coded or is_built_from_home
+        is_required = not has_other_origin and first_segment_down in self._all_segments
+        return Location(Root.PROJECT, relative_path, is_required)
+
+    def _relative_to_root(self, path: str) -> Location:
+        """Express an absolute path relative to the project or the user's home, if it is inside."""
+        for root, prefix in self._root_prefixes:
+            if prefix not in ("", "/") and f"{path}/".startswith(prefix):
+                return Location(root, path[len(prefix) :])
+        return Location(Root.NONE, path)
+
+    @cached_property
+    def _root_prefixes(self) -> list[tuple[Root, str]]:
+        """The directories that paths may be relative to, with final slashes, best first."""
+        prefixes = []
+        if self._project:
+            real_project = os_path.realpath(self._watch.absolute(self._project))
+            prefixes.append((Root.PROJECT, self._project))
+            prefixes.append((Root.PROJECT, os_path.join(real_project, "")))
+        prefixes.append((Root.HOME, self._checker.directory_of(Root.HOME)))
+        return prefixes
+
+    @cached_property
+    def _paths_in_project(self) -> set[str]:
+        if not self._project:
+            return set()
+        return {path for path in self._strings.paths if f"{path}/".startswith(self._project)}
+
+    @cached_property
+    def _knows_project_path(self) -> bool:
+        """Whether the code has an absolute path in the project to build others from."""
+        if self._paths_in_project:
+            return True
+        return not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self._strings.identifiers)
+
+    @cached_property
+    def _hard_coded_prefixes(self) -> tuple[str, ...]:
+        """The absolute paths that are hashed into the key literally, and so are equal for all."""
+        texts = {*self._strings.all_strings, *self._strings.paths} - self._paths_in_project
+
+        prefixes = []
+        for text in texts:
+            if os_path.isabs(text):
+                fixed_part = re.split(r"[{*]", text)[0]
+                # A string such as "/sales.csv" is more likely the end of a longer path.
+                if fixed_part.count("/") > 1:
+                    prefixes.append(fixed_part)
+        return tuple(prefixes)
+
+    @cached_property
+    def _first_segments(self) -> set[str]:
+        """The names with which the call's relative paths begin."""
+        texts = (*self._strings.all_strings, *self._strings.paths)
+        first_segments = {os_path.normpath(text).partition("/")[0] for text in texts}
+        return first_segments - {"", pardir}
+
+    @cached_property
+    def _all_segments(self) -> set[str]:
+        return {segment for text in self._strings.all_strings for segment in text.split("/")}
