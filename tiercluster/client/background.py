@@ -323,7 +323,7 @@ class HitReporter(Hits):
     def forget(self) -> None:
         """Drop the pending hits in the child of a fork, because the parent reports them."""
         self.pending.clear()
-        self._spent_s.clear()
+        self._overheads_s.clear()
         self._alarms = SimpleQueue()
         self._is_reporting = False
 

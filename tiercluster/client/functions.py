@@ -164,7 +164,7 @@ class _Cached(Tracked):
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
-        with bugs.decorating(self._run.calls.caveats):
+        with bugs.tolerating_bugs(self._run.calls.caveats):
             adopt_package(function)
             autoreload.add_rules()
             caching = replace(caching, home=caching.home or home_of(function))
@@ -193,7 +193,7 @@ class _Cached(Tracked):
         # Workers get a script's class pickled by value, and need its label to derive the same keys.
         # `__getstate__` would be too late: a class is pickled before its methods.
         if module_of(owner) == SCRIPT and "<locals>" not in path:
-            with bugs.decorating(self._run.calls.caveats):
+            with bugs.tolerating_bugs(self._run.calls.caveats):
                 label_script_class(owner)
 
     __signature__ = _Signature()

@@ -18,7 +18,7 @@ from operator import methodcaller
 from typing import Any, Final, TypeVar
 
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import TOO_DEEP, FunctionFailed
+from tiercluster.memoize.bugs import NEAR_RECURSION_LIMIT, FunctionFailed
 from tiercluster.memoize.calls.cached_calls import CachedCalls, UncachedCalls
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import signature_of
@@ -100,7 +100,7 @@ class Runner:
         except RecursionError:
             with suppress(RecursionError):
                 self._check_run("it was called near the recursion limit")
-                self.calls.caveats.add(TOO_DEEP)
+                self.calls.caveats.add(NEAR_RECURSION_LIMIT)
                 self.calls.caveats.log()
             return None
         return self._scoped(self._fitted(verb, args, kwargs))
@@ -138,7 +138,7 @@ class Runner:
         return result
 
     def _check_run(self, why: str) -> None:
-        switches.check_run(self.calls.caveats.function, why)
+        switches.check_run_allowed(self.calls.caveats.function, why)
 
     def _scoped(self, procedure: Procedure[Any]) -> Procedure[Any]:
         token = current_scope.set(Scope.of_new_call(self._script, self._copies))

@@ -78,7 +78,7 @@ class TierclusterMemory(joblib.Memory):
         if backend != "local":
             raise ValueError(f"tiercluster replaces joblib's backend: remove backend={backend!r}")
         if location is None and not (options.get("nodes") or options.get("url")):
-            switches.check_run("TierclusterMemory", "it has no location")
+            switches.check_run_allowed("TierclusterMemory", "it has no location")
             super().__init__(None, compress=compress, verbose=verbose)
             return
         nodes = location
@@ -122,7 +122,7 @@ class _KeyedByCode(memory.MemorizedFunc):
         return joblib.hash((self.func_code_info[0], fingerprint(codes), arguments))
 
     def _before_call(self, args: Any, kwargs: Any) -> None:
-        switches.check_run(self.func_id, _WHY_RUN)
+        switches.check_run_allowed(self.func_id, _WHY_RUN)
         super()._before_call(args, kwargs)
 
     def _write_func_code(self, func_code: str, first_line: int) -> None:
@@ -152,7 +152,7 @@ class MemorizedFunc(_KeyedByCode):
         return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
 
     def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
-        switches.check_run(self.func_id, _WHY_RUN)  # before the lock
+        switches.check_run_allowed(self.func_id, _WHY_RUN)  # before the lock
         compute = super()._call
         made = []
 

@@ -71,7 +71,9 @@ class TierclusterCache(BaseCache):
     def lookup(self, prompt: str, llm_string: str) -> list[Generation] | None:
         found = self._read(prompt, llm_string)
         if found is None:
-            switches.check_run("LangChain", "no response could be read for this prompt and model")
+            switches.check_run_allowed(
+                "LangChain", "no response could be read for this prompt and model"
+            )
         return found
 
     def _read(self, prompt: str, llm_string: str) -> list[Generation] | None:

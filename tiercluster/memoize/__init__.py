@@ -8,9 +8,10 @@ A result may be returned only while everything that the function depends on is u
    its *trace*, and is checked at each hit. Another version of a library is only reported.
 3. What can be neither hashed nor checked causes a warning, or a run without the cache.
 
-Looking must cost less than running. So a large value is hashed once and then only checked, only
-the part of a variable that the code reads is hashed, and a large package is represented by its
-source files. Where looking still costs more, the function runs without the cache.
+Checking the inputs must cost less than running the function. So a large value is hashed once and
+then only checked for changes, only the part of a variable that the code reads is hashed, and a
+large package is represented by its source files. Where checking still costs more, the function
+runs without the cache.
 
     derive the key --> read --found, and its trace holds--> return it
                          '--> run, watched --> check that the inputs are unchanged --> store

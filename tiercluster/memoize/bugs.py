@@ -1,10 +1,10 @@
-"""Keeps a bug of this library from ending the user's program.
+"""Keeps a bug in this library from ending the user's program.
 
     a bug before the function has run --> warn, and run it without the cache
-    a bug while it runs, or afterwards -> warn, and hand on what it has returned or raised
+    a bug while it runs, or afterwards -> warn, and pass on what it has returned or raised
 
-The bug first unwinds the procedure like any other error, which releases its claims and locks. Under
-the strict switch it is raised instead. See docs/design/calls.md#doing-no-harm.
+The bug first unwinds the procedure like any other error, which releases its claims and locks. With
+``TIERCLUSTER_CACHED=strict`` it is raised instead. See docs/design/calls.md#doing-no-harm.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from .caveats import Caveat, Caveats
 
 T = TypeVar("T")
 
-_WHAT = "runs without the cache, because of a bug in tiercluster: {}"
-_REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
-TOO_DEEP = Caveat(
+_BUG_WARNING = "runs without the cache, because of a bug in tiercluster: {}"
+_BUG_REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
+NEAR_RECURSION_LIMIT = Caveat(
     "runs without the cache near the recursion limit", remedy="Raise it by sys.setrecursionlimit"
 )
 
@@ -39,7 +39,10 @@ class FunctionFailed(Exception):
 
 
 def call_user_code(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Call a function whose errors are meant for the user, such as the one in ``key=``."""
+    """Call a function whose errors are meant for the user, such as the one in ``key=``.
+
+    `is_bug` recognizes those errors by this function's frame in their traceback.
+    """
     return function(*args, **kwargs)
 
 
@@ -48,89 +51,109 @@ def is_bug(error: Exception) -> bool:
 
     Documented errors do not, nor do those raised within `call_user_code` or a signal handler.
     """
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    return not (
-        isinstance(error, TierclusterError | FunctionFailed)
-        or any(frame.f_code is call_user_code.__code__ for frame in frames)
-        or is_interrupt(error)
-    )
-
-
-def _is_tolerated(error: Exception, caveats: Caveats) -> bool:
-    """Return whether the program goes on despite this error, and warn if so."""
-    if switches.is_strict() or not is_bug(error):
+    if isinstance(error, TierclusterError | FunctionFailed):
         return False
-    if isinstance(error, RecursionError):
-        caveats.add(TOO_DEEP)
-        return True
-    frame, line = [place for place in walk_tb(error.__traceback__) if is_ours(place[0])][-1]
+    frames = (frame for frame, _line in walk_tb(error.__traceback__))
+    is_from_user_code = any(frame.f_code is call_user_code.__code__ for frame in frames)
+    return not is_from_user_code and not is_interrupt(error)
+
+
+def _should_tolerate(error: Exception) -> bool:
+    return not switches.is_strict() and is_bug(error)
+
+
+def _warning_about(bug: Exception) -> Caveat:
+    """Describe a bug by its type, and by the last line of this library in its traceback."""
+    if isinstance(bug, RecursionError):
+        return NEAR_RECURSION_LIMIT
+
+    our_frames = [(frame, line) for frame, line in walk_tb(bug.__traceback__) if is_ours(frame)]
+    frame, line = our_frames[-1]
     file = frame.f_code.co_filename.removeprefix(PACKAGE)
-    # Without the error's text, which may hold an argument, and differ at each call.
-    caveats.add(Caveat(_WHAT, f"{type(error).__name__} at {file}:{line}", _REMEDY))
-    return True
+
+    # The error's message is left out: it may contain an argument, and differ at each call.
+    return Caveat(_BUG_WARNING, f"{type(bug).__name__} at {file}:{line}", _BUG_REMEDY)
 
 
 @contextmanager
-def decorating(caveats: Caveats) -> Iterator[None]:
-    """End the block with a warning if it meets a bug. An invalid option still raises."""
+def tolerating_bugs(caveats: Caveats) -> Iterator[None]:
+    """End the block with a warning if it runs into a bug. An invalid option still raises."""
     try:
         yield
     except Exception as error:
-        if _is_refusal(error) or not _is_tolerated(error, caveats):
+        if _is_validation_error(error) or not _should_tolerate(error):
             raise
+        caveats.add(_warning_about(error))
         caveats.log()
 
 
-def _is_refusal(error: Exception) -> bool:
-    """Return whether this library has raised a TypeError or ValueError on purpose."""
-    last: Any = error.__traceback__
-    while last.tb_next:
-        last = last.tb_next
-    is_deliberate = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
-    return isinstance(error, TypeError | ValueError) and is_deliberate and is_ours(last.tb_frame)
+def _is_validation_error(error: Exception) -> bool:
+    """Return whether this library has raised a TypeError or ValueError on purpose.
+
+    That is the case if the traceback ends at one of our own ``raise`` statements.
+    """
+    if not isinstance(error, TypeError | ValueError):
+        return False
+
+    innermost: Any = error.__traceback__
+    while innermost.tb_next:
+        innermost = innermost.tb_next
+
+    frame = innermost.tb_frame
+    last_opcode = frame.f_code.co_code[innermost.tb_lasti]
+    return last_opcode == dis.opmap["RAISE_VARARGS"] and is_ours(frame)
 
 
-def shielded(
+def with_bug_fallback(
     procedure: Procedure[T], caveats: Caveats, fallback: Callable[[Just | None], Procedure[T]]
 ) -> Procedure[T]:
-    """Run a procedure, and fall back to another if the first meets a bug of this library.
+    """Run a procedure. If it runs into a bug of this library, warn and finish with ``fallback``.
 
     Args:
         procedure: Calls the user's function at most once, by a plain `Compute` step.
-        caveats: Gets the warning about the bug.
-        fallback: Gets the function's result, or None if the function has not run.
+        caveats: Collects the warning about the bug.
+        fallback: Is called with the function's result, or with None if the function has not run.
 
     Raises:
         FunctionFailed: The user's function has raised.
-        NotCached: There was a bug, and the fallback may not run the function.
+        NotCached: There was a bug, and the user has forbidden running the function.
     """
-    attempt = _Attempt()
+    user_call = _UserCall()
     try:
-        return (yield from intercepted(procedure, Compute, attempt.run))
+        return (yield from intercepted(procedure, Compute, user_call.observe))
     except Exception as error:
-        if not attempt.has_begun and is_bug(error):
-            switches.check_run(caveats.function, "its lookup has met a bug in tiercluster")
-        if not _is_tolerated(error, caveats):
+        if not user_call.has_started and is_bug(error):
+            why = "its lookup has met a bug in tiercluster"
+            switches.check_run_allowed(caveats.function, why)
+        if not _should_tolerate(error):
             raise
-    if attempt.has_begun and attempt.result is None:
+        caveats.add(_warning_about(error))
+
+    # If the function has raised, its exception must reach the user, and it must not run again.
+    if user_call.has_started and user_call.result is None:
         raise FunctionFailed
-    return (yield from fallback(attempt.result))
+    return (yield from fallback(user_call.result))
 
 
-def nothing(result: Just | None) -> Procedure[Any]:
-    """Do nothing: the fallback of a procedure that does not call the function."""
+def ignoring_bugs(procedure: Procedure[T], caveats: Caveats) -> Procedure[T | None]:
+    """Run a procedure that does not call the user's function. After a bug, warn and return None."""
+    return with_bug_fallback(procedure, caveats, _do_nothing)
+
+
+def _do_nothing(result: Just | None) -> Procedure[Any]:
     yield from ()
 
 
-class _Attempt:
+class _UserCall:
     """Remembers whether the user's function was called, and what it has returned."""
 
-    has_begun = False
+    has_started = False
     result: Just | None = None
 
-    def run(self, step: Compute) -> Procedure[Any]:
-        if type(step) is not Compute:  # our own work on files
+    def observe(self, step: Compute) -> Procedure[Any]:
+        if type(step) is not Compute:  # a subclass, for this library's own work on files
             return (yield step)
-        self.has_begun = True
-        self.result = Just((yield step))
-        return self.result.value
+        self.has_started = True
+        value = yield step
+        self.result = Just(value)
+        return value

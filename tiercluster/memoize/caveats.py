@@ -1,4 +1,4 @@
-"""The warnings of a cached function, which are collected during a call and logged at its end.
+"""Collects the *caveats* of a cached function during a call, and logs them as warnings at its end.
 
 See docs/design/calls.md#warnings.
 """
@@ -59,16 +59,17 @@ class Caveats:
 
     def add(self, *caveats: Caveat) -> None:
         """Queue caveats for `log`, except those that this process has already seen."""
-        for caveat in filter(self.is_new, caveats):
-            with fork_lock():
-                self._pending.append(caveat)
+        for caveat in caveats:
+            if self.is_first_mention(caveat):
+                with fork_lock():
+                    self._pending.append(caveat)
 
-    def is_new(self, topic: Caveat | str) -> bool:
+    def is_first_mention(self, topic: Caveat | str) -> bool:
         """Return True only the first time that this process asks about a topic."""
         with fork_lock():
-            is_new = _logged.get((self._source, topic)) is None
+            is_first = _logged.get((self._source, topic)) is None
             _logged.put((self._source, topic), value=True)
-        return is_new
+        return is_first
 
     def log(self) -> None:
         """Log the queued caveats. Call this at the end of each call of the function."""
@@ -81,47 +82,59 @@ class Caveats:
 
     def warn(self, *caveats: Caveat) -> None:
         """Log these caveats now, in as few warnings as they fit in."""
-        for message in _messages(caveats, MAX_WARNING_CHARS - len(f"{self.function} ")):
+        max_chars = MAX_WARNING_CHARS - len(f"{self.function} ")
+        for message in _format_warnings(caveats, max_chars):
             _log.warning("%s %s", self.function, message)
 
 
-_Kind = Sequence[Caveat]  # caveats that share a sentence
+_Group = Sequence[Caveat]  # caveats that differ only in their subjects, and share a sentence
 
 
-def _messages(caveats: Iterable[Caveat], room: int) -> list[str]:
-    """Return texts of at most ``room`` characters, which leave out no kind of caveat."""
-    kinds: dict[tuple[str, str], list[Caveat]] = {}
+def _format_warnings(caveats: Iterable[Caveat], max_chars: int) -> list[str]:
+    """Combine caveats into as few messages of at most ``max_chars`` characters as possible."""
+    # Caveats that differ only in their subjects are grouped, to share one sentence.
+    groups: dict[tuple[str, str], list[Caveat]] = {}
     for caveat in caveats:
-        kinds.setdefault((caveat.what, caveat.remedy), []).append(caveat)
-    pages: list[list[_Kind]] = []
-    for kind in kinds.values():
-        if pages and len(_text([*pages[-1], kind])) <= room:
-            pages[-1].append(kind)
+        groups.setdefault((caveat.what, caveat.remedy), []).append(caveat)
+
+    # Add each group to the last message if it fits, or else start a new message.
+    messages: list[list[_Group]] = []
+    for group in groups.values():
+        if messages and len(_format_message([*messages[-1], group])) <= max_chars:
+            messages[-1].append(group)
         else:
-            pages.append([kind])
-    return [_fitted(page, room) for page in pages]
+            messages.append([group])
+
+    return [_format_within_limit(message, max_chars) for message in messages]
 
 
-def _fitted(kinds: Sequence[_Kind], room: int) -> str:
-    """Format caveats in at most ``room`` characters.
-
-    Fewer subjects are named until the text fits, and then the remaining one is shortened. The
-    remedy stays.
-    """
-    for named in range(MAX_SUBJECTS, 0, -1):
-        if len(text := _text(kinds, named)) <= room:
+def _format_within_limit(groups: Sequence[_Group], max_chars: int) -> str:
+    """Format one message in at most ``max_chars`` characters, without losing the remedy."""
+    # First name fewer and fewer subjects.
+    for max_subjects in range(MAX_SUBJECTS, 0, -1):
+        text = _format_message(groups, max_subjects)
+        if len(text) <= max_chars:
             return text
-    subject = escape_unprintable(kinds[0][0].subject)
-    left = max(len(subject) - (len(text) - room), MIN_SUBJECT_CHARS)
-    return abridged(text.replace(subject, abridged(subject, left), 1), room)
+
+    # Even a single subject is too long, so shorten it.
+    first_caveat = groups[0][0]
+    subject = escape_unprintable(first_caveat.subject)
+    excess_chars = len(text) - max_chars
+    short_subject = abridged(subject, max(len(subject) - excess_chars, MIN_SUBJECT_CHARS))
+    return abridged(text.replace(subject, short_subject, 1), max_chars)
 
 
-def _text(kinds: Sequence[_Kind], named: int = MAX_SUBJECTS) -> str:
-    return escape_unprintable(". It also ".join(_sentence(kind, named) for kind in kinds))
+def _format_message(groups: Sequence[_Group], max_subjects: int = MAX_SUBJECTS) -> str:
+    sentences = [_format_group(group, max_subjects) for group in groups]
+    return escape_unprintable(". It also ".join(sentences))
 
 
-def _sentence(kind: _Kind, named: int) -> str:
-    subjects = ", ".join(caveat.subject for caveat in kind[:named])
-    if len(kind) > named:
-        subjects += f" and {len(kind) - named} more"
-    return ". ".join(filter(None, (kind[0].what.replace("{}", subjects, 1), kind[0].remedy)))
+def _format_group(group: _Group, max_subjects: int) -> str:
+    """Return a text such as "will not notice a, b and 3 more", followed by the remedy."""
+    subjects = ", ".join(caveat.subject for caveat in group[:max_subjects])
+    if len(group) > max_subjects:
+        subjects += f" and {len(group) - max_subjects} more"
+
+    caveat = group[0]
+    problem = caveat.what.replace("{}", subjects, 1)
+    return ". ".join(part for part in (problem, caveat.remedy) if part)

@@ -1,4 +1,4 @@
-"""Switches that turn all cached functions off, make them recompute or strict, or forbid runs."""
+"""Settings for all cached functions at once: turn caching off, recompute, or forbid computing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REFRESH: Final = "refresh"
 ONLY: Final = "only"  # a call that would run its function raises
 STRICT: Final = "strict"  # like `ON`, but a call that has no key, or meets a bug, raises
 
-_mode = ContextVar("tiercluster_cached", default="")
+_block_mode: ContextVar[str | None] = ContextVar("tiercluster_cached", default=None)
 
 
 def mode() -> str:
@@ -28,30 +28,34 @@ def mode() -> str:
     Raises:
         ValueError: The variable has an unknown value, which may be a misspelled `ONLY`.
     """
-    found = os.environ.get(VARIABLE, "").lower() or ON
-    if found == ONLY:
+    setting = os.environ.get(VARIABLE, "").lower() or ON
+    if setting == ONLY:
         return ONLY
-    if found not in (ON, OFF, REFRESH, STRICT):
-        raise ValueError(f"{VARIABLE} must be only, on, off, refresh or strict, not {found!r}")
-    return _mode.get() or (ON if found == STRICT else found)
+    if setting not in (ON, OFF, REFRESH, STRICT):
+        raise ValueError(f"{VARIABLE} must be only, on, off, refresh or strict, not {setting!r}")
+
+    if setting == STRICT:  # see `is_strict`
+        setting = ON
+    return _block_mode.get() or setting
 
 
-def mode_of_block() -> str:
-    """Return `OFF` within `cached_off`, `REFRESH` within `cached_refresh`, and else ``""``."""
-    return _mode.get()
+def mode_of_block() -> str | None:
+    """Return `OFF` within `cached_off`, `REFRESH` within `cached_refresh`, and else None."""
+    return _block_mode.get()
 
 
 def allows_runs() -> bool:
+    """Return whether a missing result may be computed."""
     return mode() != ONLY
 
 
-def check_run(subject: str, why: str) -> None:
-    """Raise the `refusal` unless results may be computed. Call this before computing one."""
+def check_run_allowed(subject: str, why: str) -> None:
+    """Raise `NotCached` unless results may be computed. Call this before computing one."""
     if not allows_runs():
-        raise refusal(subject, why)
+        raise not_cached_error(subject, why)
 
 
-def refusal(subject: str, why: str) -> NotCached:
+def not_cached_error(subject: str, why: str) -> NotCached:
     """Return the error for a function or key, ``subject``, that has no result under `ONLY`."""
     return NotCached(f"{subject}: {why}. {VARIABLE}={ONLY} forbids computing the result")
 
@@ -66,7 +70,7 @@ def cached_off() -> AbstractContextManager[None]:
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=off`` does the same for a whole
     process and its children. Invalidations still take effect.
     """
-    return _switched(OFF)
+    return _using_mode(OFF)
 
 
 def cached_refresh() -> AbstractContextManager[None]:
@@ -75,13 +79,13 @@ def cached_refresh() -> AbstractContextManager[None]:
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=refresh`` does the same for a
     whole process and its children.
     """
-    return _switched(REFRESH)
+    return _using_mode(REFRESH)
 
 
 @contextmanager
-def _switched(to: str) -> Iterator[None]:
-    token = _mode.set(to)
+def _using_mode(new_mode: str) -> Iterator[None]:
+    token = _block_mode.set(new_mode)
     try:
         yield
     finally:
-        _mode.reset(token)
+        _block_mode.reset(token)

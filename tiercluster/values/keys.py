@@ -1,4 +1,4 @@
-"""Keys and namespaces of users, checked and converted to the bytes on the wire."""
+"""Validates the keys and namespaces that users pass, and converts them to bytes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def namespaced_key(namespace: bytes, key: bytes) -> bytes:
 # and clears of data do not touch them. No user namespace starts with a NUL byte.
 LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
-SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
+# A tag's *token* is the internal entry whose removal invalidates the values stored with the tag.
+# While that token is unreachable, a fallback token is used, whose id ends with this suffix.
+SPARE_MARK = b"\0\0\0+"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # the namespace of the upload leases in `operations/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
@@ -72,6 +74,7 @@ def encode_namespace(namespace: str) -> bytes:
 
 def is_internal(encoded_key: bytes) -> bool:
     """Whether an encoded key is one of the cache's own, such as a lock or a tag."""
+    # The first byte is the namespace's length. Only internal namespaces begin with a NUL byte.
     return encoded_key[0] > 0 and encoded_key[1] == 0
 
 
@@ -89,24 +92,17 @@ def is_bookkeeping(encoded_key: bytes) -> bool:
 
 
 def own_tag_of(function: str) -> str:
-    """Return the tag of a function's results, for keys by which they cannot be recognized."""
+    """Return the tag that a function's results carry if their keys do not identify them."""
     return f"\0{function}"
 
 
 def spare_id(tag_id: bytes) -> bytes:
-    """Return the id of a tag's fallback token, used while its usual token is unreachable.
-
-    A token is the internal entry whose removal invalidates the values that were stored with it.
-    """
+    """Return the id of a tag's fallback token, used while its primary token is unreachable."""
     return tag_id[: -len(SPARE_MARK)] + SPARE_MARK
 
 
 def has_spare(encoded_key: bytes) -> bool:
-    """Return whether an encoded key names a tag's primary token, rather than its fallback token.
-
-    A token is the internal entry whose removal invalidates the tag's values. The fallback (spare)
-    is used while the primary token is unreachable.
-    """
+    """Return whether an encoded key names a tag's primary token, rather than its fallback token."""
     return is_token(encoded_key) and not encoded_key.endswith(SPARE_MARK)
 
 
@@ -134,16 +130,20 @@ def scope_of(prefix: bytes) -> bytes | None:
     Internal keys, such as locks and catalog records, belong to the namespace that they serve.
     """
     name = namespace_of(prefix)
-    end = 1 + prefix[0]
-    # Test the raw namespace instead of ``name``. The locks and tags of CATALOG and
-    # UPLOADS belong to no user, and no quota would count them.
-    if prefix[1:end] in (CATALOG, UPLOADS) and (found := _SCOPE_PREFIX.match(prefix, end)):
-        name = bytes.fromhex(found[1].decode())
+    key_start = 1 + prefix[0]
+
+    # In these two namespaces, each key begins with the user's namespace in hexadecimal. Their locks
+    # and tags belong to no user, so the raw namespace is tested instead of ``name``.
+    if prefix[1:key_start] in (CATALOG, UPLOADS):
+        match = _SCOPE_PREFIX.match(prefix, key_start)
+        if match:
+            name = bytes.fromhex(match[1].decode())
+
     return None if name.startswith(b"\0") else name
 
 
 # Separates keys that are encoded at once. If a key contains it, they are encoded one by one.
-_BETWEEN = "\x1e"
+_KEY_SEPARATOR = "\x1e"
 
 
 class Space:
@@ -154,7 +154,7 @@ class Space:
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.prefix = namespaced_key(name, b"")
-        self._prefix_text = _text_or_none(self.prefix)
+        self._prefix_text = _prefix_as_text(self.prefix)
 
     def encode_key(self, key: Key) -> bytes:
         if type(key) is str and key.isascii() and 0 < len(key) <= MAX_KEY_BYTES:
@@ -163,23 +163,26 @@ class Space:
 
     def encode_keys(self, keys: Sequence[Key]) -> list[bytes]:
         """Apply `encode_key` to each key; strings are encoded and checked in bulk."""
-        found = self._encode_texts(keys)
-        sizes = {size - len(self.prefix) for size in set(map(len, found))}
-        if len(found) == len(keys) > 0 and 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
-            return found
+        # This is the hot path of bulk operations, so it avoids a Python loop over the keys.
+        encoded = self._try_encoding_at_once(keys)
+        if encoded and len(encoded) == len(keys):
+            key_sizes = {size - len(self.prefix) for size in set(map(len, encoded))}
+            if min(key_sizes) > 0 and max(key_sizes) <= MAX_KEY_BYTES:
+                return encoded
+
         return [self.encode_key(key) for key in keys]
 
-    def _encode_texts(self, keys: Sequence[Key]) -> list[bytes]:
-        """Encode string keys in bulk.
+    def _try_encoding_at_once(self, keys: Sequence[Key]) -> list[bytes]:
+        """Encode string keys in bulk, by joining them, encoding the text and splitting it again.
 
-        If a key is not a string or contains `_BETWEEN`, the result differs in length from ``keys``.
+        If a key is not a string or contains the separator, the result has the wrong length.
         """
         prefix = self._prefix_text
         if prefix is None:
             return []
         try:
-            joined = prefix + (_BETWEEN + prefix).join(keys)  # type: ignore[arg-type]
-            return joined.encode().split(_BETWEEN.encode())
+            joined = prefix + (_KEY_SEPARATOR + prefix).join(keys)  # type: ignore[arg-type]
+            return joined.encode().split(_KEY_SEPARATOR.encode())
         except (TypeError, UnicodeEncodeError):  # bytes; lone surrogates from `decode_text`
             return []
 
@@ -203,10 +206,10 @@ class Space:
         return [space.prefix for space in (self, self.tags(), self.locks())]
 
 
-def _text_or_none(prefix: bytes) -> str | None:
+def _prefix_as_text(prefix: bytes) -> str | None:
     """Return the prefix as text, or None if it cannot be used to encode keys in bulk."""
     try:
         text = prefix.decode()
     except UnicodeDecodeError:  # the length byte of a long namespace is not valid UTF-8
         return None
-    return None if _BETWEEN in text else text
+    return None if _KEY_SEPARATOR in text else text

@@ -98,7 +98,7 @@ def test_a_batch_takes_as_many_requests_as_one_item(memory: Memory, tags: Any) -
 
 def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims, "MAX_BULK_KEYS", 50)
-    monkeypatch.setattr(batches, "MAX_READ", 64)
+    monkeypatch.setattr(batches, "MAX_READ_SIZE", 64)
     f = Batched(memory, size=200)
     f(range(200))
     assert max(len(one.keys) for one in f.sent()) == 50

@@ -24,7 +24,7 @@ STORE = "memoize.pickles.result_codec.ResultCodec.encode"
 PLACES = (
     "client.functions.home_of",
     KEY,
-    "memoize.calls.results.preview",
+    "memoize.calls.results.preview_arguments",
     "memoize.inputs.patches._add_audit_hook",
     "memoize.inputs.watching.Watch.record_read",
     "memoize.inputs.watching.Watch.record_missing",
@@ -32,7 +32,7 @@ PLACES = (
     "memoize.inputs.watching.Watch.record_environment_iteration",
     "memoize.calls.runs.DefaultKeyRun.build_traces",
     STORE,
-    "memoize.calls.explanations.Explainer.record_of",
+    "memoize.calls.explanations.Explainer.build_record",
 )
 Plant = Callable[[str], None]
 
@@ -123,7 +123,7 @@ def test_a_trace_that_cannot_be_checked_is_no_hit(
 
 
 def test_a_batch_whose_arguments_cannot_be_judged_runs_whole(cache: Client, plant: Plant) -> None:
-    plant("memoize.calls.batch_arguments.BatchParameters.doubtful")
+    plant("memoize.calls.batch_arguments.BatchParameters.find_ambiguous")
     assert cache.batched(doubled)([1, 2]) == [2, 4]
 
 

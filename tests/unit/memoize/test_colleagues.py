@@ -21,7 +21,7 @@ from tiercluster import Client
 from tiercluster.cli.main import cli
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.calls import former_homes, single_flight
+from tiercluster.memoize.calls import former_names, single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.catalog.catalog import Catalog
@@ -175,7 +175,7 @@ def after(request: pytest.FixtureRequest, cache: Client, tmp_path: Path) -> Afte
 
     def define(files: dict[str, str], folder: str = "study", cache: Client = cache) -> Any:
         home_at.cache_clear()
-        former_homes.other_homes.cache_clear()
+        former_names.possible_former_names.cache_clear()
         job = {"jobs/job.py": JOB.format(decorator=request.param), "data.csv": "1"}
         script = write(tmp_path / folder, job | files) / "jobs/job.py"
         return runpy.run_path(str(script), {"cache": cache}, "__main__")["draw"]
@@ -270,14 +270,14 @@ def test_own_deletions_and_the_misses_of_others_keep_earlier_results(after: Afte
 
 def test_the_same_path_on_another_machine_is_another_copy(after: After, monkeypatch: Patch) -> None:
     theirs = after({})([1])
-    monkeypatch.setattr(former_homes, "host_name", lambda: "another")
+    monkeypatch.setattr(former_names, "host_name", lambda: "another")
     assert after(NAMED)([1]) != theirs
 
 
 def test_only_the_first_miss_looks_for_earlier_names(after: After, monkeypatch: Patch) -> None:
     draw = after(NAMED)
     draw([1])
-    monkeypatch.setattr(former_homes, "read_entries", lambda *_: pytest.fail("a further request"))
+    monkeypatch.setattr(former_names, "read_entries", lambda *_: pytest.fail("a further request"))
     assert draw([2]) == after({})([2])
 
 
@@ -292,7 +292,7 @@ def test_an_invalidation_that_cannot_learn_the_earlier_names_ends_their_use(
         draw = after(NAMED, cache=cache)
         assert draw([1]) == old
         with monkeypatch.context() as patch:
-            patch.setattr(former_homes, "read_entries", fail)
+            patch.setattr(former_names, "read_entries", fail)
             draw.invalidate([1])
         assert draw([1]) != old
 

@@ -221,7 +221,7 @@ def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory:
     assert not job.api.gate.kept
 
 
-@pytest.mark.parametrize(("limit", "most"), [("MAX_KEPT", 2), ("MAX_CACHED_TRACE_BYTES", 5)])
+@pytest.mark.parametrize(("limit", "most"), [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 5)])
 def test_only_so_many_results_are_kept(
     memory: Memory, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:

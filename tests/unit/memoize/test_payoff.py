@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.memoize.calls.payoff import (
-    BACKOFF,
-    CHECKS_OF_MISS,
-    REGRET,
-    STREAK,
+    BACKOFF_FACTOR,
+    CHECKS_PER_MISS,
+    COSTLY_RUN_FACTOR,
+    STREAK_LENGTH,
     Check,
     Payoff,
     RunTime,
@@ -22,11 +22,11 @@ BRIEF_WAIT = RunTime(0.005, has_waited=True)
 CHECK_S = 2.0
 
 
-def calls_until_aside(payoff: Payoff) -> int:
+def calls_until_bypassed(payoff: Payoff) -> int:
     for count in range(1, 1000):
-        payoff.note_streak(CHECK_S, [QUICK])
-        payoff.step_aside()
-        if payoff.state is State.ASIDE:
+        payoff.judge_streak(CHECK_S, [QUICK])
+        payoff.bypass_if_losing()
+        if payoff.state is State.BYPASSED:
             return count
     raise AssertionError("it stays cached")
 
@@ -34,74 +34,81 @@ def calls_until_aside(payoff: Payoff) -> int:
 @pytest.mark.parametrize(
     ("runs", "state"),
     [
-        ([QUICK, QUICK, QUICK], State.ASIDE),
-        ([QUICK, QUICK, BRIEF_WAIT], State.ASIDE),
-        ([QUICK, QUICK, WAITING], State.LOSING),
-        ([BRIEF_WAIT] * 3, State.LOSING),
-        ([QUICK, SLOW, QUICK], State.PAYING),
+        ([QUICK, QUICK, QUICK], State.BYPASSED),
+        ([QUICK, QUICK, BRIEF_WAIT], State.BYPASSED),
+        ([QUICK, QUICK, WAITING], State.LOSING_TIME),
+        ([BRIEF_WAIT] * 3, State.LOSING_TIME),
+        ([QUICK, SLOW, QUICK], State.SAVING_TIME),
     ],
 )
 def test_only_quick_runs_that_mostly_compute_go_uncached(runs: list[RunTime], state: State) -> None:
     payoff = Payoff()
-    payoff.note_streak(CHECK_S, runs)
-    payoff.step_aside()
+    payoff.judge_streak(CHECK_S, runs)
+    payoff.bypass_if_losing()
     assert payoff.state is state
 
 
 def test_checks_must_waste_what_a_hit_can_save_and_much_more_once_that_was_lost() -> None:
     payoff = Payoff()
-    payoff.note_streak(CHECK_S, [SLOW])
-    assert calls_until_aside(payoff) == 5 + 1
-    payoff.note_uncached(SLOW)
-    assert calls_until_aside(payoff) == 5 * REGRET + 1
+    payoff.judge_streak(CHECK_S, [SLOW])
+    assert calls_until_bypassed(payoff) == 5 + 1
+    payoff.record_uncached_run(SLOW)
+    assert calls_until_bypassed(payoff) == 5 * COSTLY_RUN_FACTOR + 1
 
 
 @pytest.mark.parametrize(
-    ("run", "state"), [(QUICK, State.ASIDE), (SLOW, State.PAYING), (WAITING, State.PAYING)]
+    ("run", "state"),
+    [(QUICK, State.BYPASSED), (SLOW, State.SAVING_TIME), (WAITING, State.SAVING_TIME)],
 )
 def test_a_run_that_is_slow_or_waits_brings_the_cache_back(run: RunTime, state: State) -> None:
     payoff = Payoff()
-    calls_until_aside(payoff)
-    is_costly = payoff.note_uncached(run)
+    calls_until_bypassed(payoff)
+    is_costly = payoff.record_uncached_run(run)
     assert (payoff.state, is_costly) == (state, run is SLOW)
 
 
 def test_a_run_that_is_barely_slower_than_a_check_changes_nothing() -> None:
     payoff = Payoff()
-    payoff.note_streak(0.012, [RunTime(0.009, has_waited=False)])
-    payoff.step_aside()
+    payoff.judge_streak(0.012, [RunTime(0.009, has_waited=False)])
+    payoff.bypass_if_losing()
     states = []
     for share in (0.9, 1.1):
-        assert not payoff.note_uncached(RunTime(share * CHECKS_OF_MISS * 0.012, has_waited=False))
+        assert not payoff.record_uncached_run(
+            RunTime(share * CHECKS_PER_MISS * 0.012, has_waited=False)
+        )
         states.append(payoff.state)
-    assert states == [State.ASIDE, State.PAYING]
+    assert states == [State.BYPASSED, State.SAVING_TIME]
 
 
 def test_each_return_of_the_cache_lasts_longer() -> None:
     payoff = Payoff()
     for returns in (1, 2, 3):
-        calls_until_aside(payoff)
-        payoff.note_uncached(WAITING)
-        payoff.note_uncached(WAITING)  # in another thread
-        assert payoff.stake_s == WAITING.seconds * BACKOFF**returns
+        calls_until_bypassed(payoff)
+        payoff.record_uncached_run(WAITING)
+        payoff.record_uncached_run(WAITING)  # in another thread
+        assert payoff.threshold_s == WAITING.seconds * BACKOFF_FACTOR**returns
 
 
-@pytest.mark.parametrize(("began", "judged"), [(0.9, 0), (1.0, STREAK)])
+@pytest.mark.parametrize(("began", "judged"), [(0.9, 0), (1.0, STREAK_LENGTH)])
 def test_only_the_checks_that_overlap_the_first_are_left_out(began: float, judged: int) -> None:
     payoff = Payoff()
     payoff.extend_streak(Check(0.03, 0.0, 1.0, QUICK, "key", 1))
     later = Check(0.03, began, 2.0, QUICK, "key", 1)
-    assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK)) == judged
+    assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK_LENGTH)) == judged
 
 
 @pytest.mark.parametrize(
     ("check_s", "run_s", "state"),
-    [(0.036, 0.044, State.ASIDE), (0.036, 0.06, State.PAYING), (36.0, 44.0, State.PAYING)],
+    [
+        (0.036, 0.044, State.BYPASSED),
+        (0.036, 0.06, State.SAVING_TIME),
+        (36.0, 44.0, State.SAVING_TIME),
+    ],
 )
 def test_a_hit_must_save_enough_to_pay_for_the_checks_of_a_miss(
     check_s: float, run_s: float, state: State
 ) -> None:
     payoff = Payoff()
-    payoff.note_streak(check_s, [RunTime(run_s, has_waited=False)] * STREAK)
-    payoff.step_aside()
+    payoff.judge_streak(check_s, [RunTime(run_s, has_waited=False)] * STREAK_LENGTH)
+    payoff.bypass_if_losing()
     assert payoff.state is state

@@ -135,7 +135,7 @@ def test_a_tag_can_be_put_in_any_slot() -> None:
 def test_the_long_records_of_a_batch_take_several_requests(memory: Memory) -> None:
     record = Attachment(RECORD, bytes(claims.MAX_ATTACHED_BYTES // 2), None)
     entry = claims.Entry(claims.Claim(memory.api, "{k}"), b"", RAW, record)
-    assert [*map(len, claims.in_requests([entry] * 3))] == [2, 1]
+    assert [*map(len, claims.group_into_requests([entry] * 3))] == [2, 1]
 
 
 def test_a_claim_that_moves_during_an_invalidation_is_deleted(memory: Memory) -> None:

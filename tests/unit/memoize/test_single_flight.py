@@ -14,7 +14,7 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.single_flight import (
-    RETRY_TIMEOUT_S,
+    MAX_RETRY_PERIOD_S,
     SINGLE_FLIGHT_LOCK_S,
     get_or_set,
 )
@@ -197,7 +197,9 @@ def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_err
     assert len(memory.made) == 1
 
 
-@pytest.mark.parametrize(("takes_s", "tries_s"), [(0.1, 0.0), (4.0, 4.0), (60.0, RETRY_TIMEOUT_S)])
+@pytest.mark.parametrize(
+    ("takes_s", "tries_s"), [(0.1, 0.0), (4.0, 4.0), (60.0, MAX_RETRY_PERIOD_S)]
+)
 def test_a_holder_does_not_try_for_ever_to_store_its_value(
     memory: Memory, takes_s: float, tries_s: float
 ) -> None:
@@ -226,7 +228,7 @@ def test_nobody_waits_for_a_cluster_that_is_gone(
     procedures = [*callers(1, Takes(0.0, "made"), calls(on_error)), outage(memory, 1.0, 60.0)]
     outcome, _ = memory.run_all(procedures)
     assert isinstance(outcome.result, result)
-    assert RETRY_TIMEOUT_S < outcome.at - began < RETRY_TIMEOUT_S + 8.0
+    assert MAX_RETRY_PERIOD_S < outcome.at - began < MAX_RETRY_PERIOD_S + 8.0
 
 
 def test_a_holder_that_could_not_begin_does_not_tell_all_others_to(memory: Memory) -> None:

@@ -139,7 +139,7 @@ def test_the_variants_of_a_batch_are_searched_in_bulk(
     memory: Memory, project: Project, monkeypatch: Patch
 ) -> None:
     function = project.load(APP.replace("@cache.{}", "")).f
-    count = variants.MAX_SEARCHED + 1
+    count = variants.MAX_CALLS_PER_READ + 1
     calls = BatchedCalls(
         memory.api, function, batch_caching(None, count, progress=False, options={})
     )

@@ -69,7 +69,7 @@ def f(items, step=abs):
 @pytest.fixture
 def costly(monkeypatch: Patch) -> None:
     """Let every run count as costly."""
-    monkeypatch.setattr(costly_misses, "PRECIOUS_S", 0.0)
+    monkeypatch.setattr(costly_misses, "LONG_RUN_S", 0.0)
 
 
 @pytest.mark.usefixtures("costly")
@@ -143,7 +143,7 @@ def test_neither_an_old_invalidation_nor_new_items_hide_a_costly_miss(
         monkeypatch.setenv("REGION", region)
         f([1])
     f.refresh([1])
-    monkeypatch.setattr(costly_misses, "PRECIOUS_S", 0.0)
+    monkeypatch.setattr(costly_misses, "LONG_RUN_S", 0.0)
     for item in range(costly_misses.MAX_SEARCHES):
         f([100 + item])
     monkeypatch.setenv("REGION", "c")

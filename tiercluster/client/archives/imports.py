@@ -250,7 +250,9 @@ class Import:
         already present if a stored variant has the same inputs, and refused if no key is free.
         """
         results = [new for new in arrivals if parse_default_key(new.entry.key)]
-        stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
+        stored = self._run(
+            variants.read_stored_variants(api, [result.encoded_key for result in results])
+        )
         taken = {
             key: None if self._run(_is_foreign(api, key, old)) else old.trace.inputs
             for key, old in stored.items()
@@ -444,7 +446,7 @@ class Import:
                     self._reasons[EVICTED] = None
 
 
-def _is_foreign(api: Api, encoded_key: bytes, stored: variants.Stored) -> Procedure[bool]:
+def _is_foreign(api: Api, encoded_key: bytes, stored: variants.StoredVariant) -> Procedure[bool]:
     """Return whether a result is a pickle that this client's secret has not signed.
 
     A large pickle is downloaded for this, because its signature covers all of it.

@@ -1,14 +1,19 @@
 """What a call does: look the result up, or run the function and store it.
 
 cached_calls    a call of a decorated function; start here
-batches         the same for a function of a list, with `batch_arguments` and `rows`
+batches         a call of a function that takes a list, with `batch_arguments` and `rows`
 runs            one run of the function, and the checks after it
+<<<<<<< HEAD
 plugins         the code that a run loads by a computed name
 results, claims storing a result, unless an invalidation has come since the run began
+=======
+results, claims storing a result, unless it was invalidated after the run began
+>>>>>>> 8f3248a3 (Rewrite the calls of cached functions for readers who are new to them)
 single_flight   computing a missing value once while other callers wait; also `get_or_set`
 variants        several results of one call, for colleagues and branches that differ
-former_homes    the names under which a script has stored results before
-stepping_aside  running uncached where the checks cost more than a run, as `payoff` decides
-explanations    why a call misses; `costly_misses` says so unasked
+former_names    the names under which a script has stored results before
+bypassing       running uncached where the checks cost more than a run, as `payoff` decides
+explanations    why a call misses; `costly_misses` reports that without being asked
+previews        the arguments of a call, as listings show them
 autoreload      following the reloads of IPython
 """

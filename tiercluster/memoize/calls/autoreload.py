@@ -22,10 +22,14 @@ def is_patching(caller: FrameType) -> bool:
 
 def add_rules() -> None:
     """Teach ``%autoreload`` to update cached functions, if that extension is loaded."""
-    rules = getattr(sys.modules.get("IPython.extensions.autoreload"), "UPDATE_RULES", None)
-    if isinstance(rules, list) and (_are_alike, _update) not in rules:
-        rules.insert(0, (_are_alike, _update))  # before IPython's rule for methods
-        rules.append((_has_other_decorator, _rebind))
+    extension = sys.modules.get("IPython.extensions.autoreload")
+    rules = getattr(extension, "UPDATE_RULES", None)
+
+    # Each rule is a test for an old and a new object, and the action to take if it passes.
+    update_rule = (_are_both_cached, _update_in_place)
+    if isinstance(rules, list) and update_rule not in rules:
+        rules.insert(0, update_rule)  # before IPython's rule for methods
+        rules.append((_was_decorator_added_or_removed, _replace_in_user_modules))
 
 
 def _unbound(function: Any) -> Any:
@@ -36,28 +40,29 @@ def _unbound(function: Any) -> Any:
     return function.__func__ if type(function) is MethodType else function
 
 
-def _are_alike(old: object, new: object) -> bool:
+def _are_both_cached(old: object, new: object) -> bool:
     old = _unbound(old)
     new = _unbound(new)
     return type(old) is type(new) and issubclass(type(old), Tracked)
 
 
-def _update(old: object, new: object) -> None:
+def _update_in_place(old: object, new: object) -> None:
     _unbound(old)._become(_unbound(new))
 
 
-def _has_other_decorator(old: Any, new: Any) -> bool:
+def _was_decorator_added_or_removed(old: Any, new: Any) -> bool:
     """Return whether a reload has added `cached` to a function, or removed it.
 
     Methods are excluded, because IPython replaces them itself.
     """
-    cached = [function for function in (old, new) if issubclass(type(function), Tracked)]
-    return any(
-        "." not in getattr(function, "__qualname__", "") for function in cached
-    ) and callable(old)
+    return callable(old) and (_is_cached_top_level(old) or _is_cached_top_level(new))
 
 
-def _rebind(old: Any, new: Any) -> None:
+def _is_cached_top_level(function: object) -> bool:
+    return issubclass(type(function), Tracked) and "." not in getattr(function, "__qualname__", "")
+
+
+def _replace_in_user_modules(old: Any, new: Any) -> None:
     """Replace the old function by the new one in the globals of all the user's modules.
 
     An update in place is impossible, because an object cannot change its type.
@@ -65,4 +70,6 @@ def _rebind(old: Any, new: Any) -> None:
     for module in list(sys.modules.values()):
         if issubclass(type(module), ModuleType) and is_user_code(module):
             variables = vars(module)
-            variables.update({name: new for name, value in list(variables.items()) if value is old})
+            for name, value in list(variables.items()):
+                if value is old:
+                    variables[name] = new

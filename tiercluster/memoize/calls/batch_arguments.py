@@ -1,11 +1,14 @@
-"""The arguments of a batched function: its items, those that are split with them, and the rest."""
+"""The arguments of a batched function, which takes a list of items and returns a result for each.
+
+Besides the items, such a function may have *split* arguments, which have one row for each item,
+and *shared* arguments, which are the same for all items.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import io
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from collections.abc import MappingView as View
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MappingView, Sequence
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final, NamedTuple
@@ -13,243 +16,291 @@ from typing import Any, Final, NamedTuple
 from tiercluster.memoize.code.origins import signature_of
 from tiercluster.values.classes import attributes
 
-from .rows import is_default_index, library_of
+from .rows import is_default_index, is_pandas, is_table, library_of
 
 MAX_COLUMNS: Final = 64  # a larger dict or tuple is not searched for columns
 
-Slot = int | str  # the position or the keyword of an argument
-Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+Location = int | str  # the position or the keyword of an argument
+ArgsAndKwargs = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-class Column(NamedTuple):
-    """An argument that is split with the items."""
+class NamedArgument(NamedTuple):
+    """An argument other than the items, with the name of its parameter."""
 
     name: str
-    slot: Slot
+    location: Location
     value: Any
 
 
-class Given(NamedTuple):
-    """The arguments of one call of a batched function, or of one batch of that call.
+class Batch(NamedTuple):
+    """The arguments of one call of a batched function, for all its items or for some of them.
 
     Attributes:
         args: The positional arguments of the original call.
         kwargs: The keyword arguments of the original call.
-        slot: The position or keyword of the argument that holds the items.
-        items: The items, which replace the original argument in that slot.
-        columns: The arguments in ``split=``, which likewise replace the originals.
+        items_location: The position or keyword of the argument that holds the items.
+        items: The items, which replace that argument.
+        split_arguments: The arguments in ``split=``, which likewise replace the originals.
     """
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
-    slot: Slot
+    items_location: Location
     items: list[Any]
-    columns: Sequence[Column]
+    split_arguments: Sequence[NamedArgument]
 
-    def at(self, positions: Sequence[int]) -> Given:
-        """Return the batch that has only the items at these positions."""
-        items = [self.items[at] for at in positions]
-        columns = [column._replace(value=_take(column.value, positions)) for column in self.columns]
-        return self._replace(items=items, columns=columns)
+    def select(self, indexes: Sequence[int]) -> Batch:
+        """Return the batch that has only the items at these indexes."""
+        items = [self.items[index] for index in indexes]
+        split_arguments = [
+            argument._replace(value=_take_rows(argument.value, indexes))
+            for argument in self.split_arguments
+        ]
+        return self._replace(items=items, split_arguments=split_arguments)
 
-    def whole(self) -> Arguments:
+    def arguments(self) -> ArgsAndKwargs:
         """Return the arguments with which to call the function for all these items."""
         items = list(self.items)  # the function may change its list
-        return self._with(items, [column.value for column in self.columns])
+        return self._substitute(items, [argument.value for argument in self.split_arguments])
 
-    def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
-        args, kwargs = self.whole()
+    def bind(self, function: Callable[..., Any]) -> Callable[[], Any]:
+        """Return a callable that runs the function on this batch."""
+        args, kwargs = self.arguments()
         return partial(function, *args, **kwargs)
 
-    def shared(self) -> Arguments:
+    def shared_arguments(self) -> ArgsAndKwargs:
         """Return the arguments that all items share, with placeholders for the others."""
-        return self._with([], [... for _ in self.columns])
+        return self._substitute(items=[], split_values=[...] * len(self.split_arguments))
 
-    def each(self) -> Iterator[Arguments]:
+    def arguments_per_item(self) -> Iterator[ArgsAndKwargs]:
         """Yield each item's arguments for the options ``key`` and ``tags``.
 
-        The item takes the place of the list, and its row takes the place of each column.
+        The item takes the place of the list, and its row takes the place of each split argument.
         """
-        args, kwargs, slot, items, columns = self
-        for at, item in enumerate(items):
-            arguments = _replaced(args, kwargs, slot, item)
-            for column in columns:
-                arguments = _replaced(*arguments, column.slot, _element(column.value, at))
-            yield arguments
+        for index, item in enumerate(self.items):
+            args, kwargs = _replace_argument(self.args, self.kwargs, self.items_location, item)
+            for argument in self.split_arguments:
+                row = _row_at(argument.value, index)
+                args, kwargs = _replace_argument(args, kwargs, argument.location, row)
+            yield args, kwargs
 
-    def identities(self, ignored: Collection[str]) -> list[Any]:
-        """Return what to hash for each item: the item, with its rows of any columns."""
-        columns = [column for column in self.columns if column.name not in ignored]
-        if not columns:
+    def values_to_hash(self, ignored: Collection[str]) -> list[Any]:
+        """Return what identifies each item: the item, with its rows of any split arguments."""
+        hashed = [argument for argument in self.split_arguments if argument.name not in ignored]
+        if not hashed:
             return self.items
         return [
-            (item, {column.name: _take(column.value, [at]) for column in columns})
-            for at, item in enumerate(self.items)
+            (item, {argument.name: _take_rows(argument.value, [index]) for argument in hashed})
+            for index, item in enumerate(self.items)
         ]
 
-    def _with(self, items: Any, columns: Sequence[Any]) -> Arguments:
-        arguments = _replaced(self.args, self.kwargs, self.slot, items)
-        for at, column in enumerate(self.columns):
-            arguments = _replaced(*arguments, column.slot, columns[at])
-        return arguments
+    def _substitute(self, items: list[Any], split_values: Sequence[Any]) -> ArgsAndKwargs:
+        args, kwargs = _replace_argument(self.args, self.kwargs, self.items_location, items)
+        for argument, value in zip(self.split_arguments, split_values, strict=True):
+            args, kwargs = _replace_argument(args, kwargs, argument.location, value)
+        return args, kwargs
 
 
-def _replaced(args: tuple[Any, ...], kwargs: dict[str, Any], slot: Slot, value: Any) -> Arguments:
-    if isinstance(slot, str):
-        return args, {**kwargs, slot: value}
-    return (*args[:slot], value, *args[slot + 1 :]), kwargs
+def _replace_argument(
+    args: tuple[Any, ...], kwargs: dict[str, Any], location: Location, value: Any
+) -> ArgsAndKwargs:
+    if isinstance(location, str):
+        return args, {**kwargs, location: value}
+    return (*args[:location], value, *args[location + 1 :]), kwargs
 
 
 class BatchParameters:
     """The parameters of one batched function.
 
     Attributes:
-        name: The name of the parameter that takes the items.
+        items_name: The name of the parameter that takes the items.
     """
 
     def __init__(
-        self, function: Any, title: str, split: Collection[str], shared: Collection[str]
+        self, function: Any, function_name: str, split: Collection[str], shared: Collection[str]
     ) -> None:
-        """Check the options ``split`` and ``shared`` of `Client.batched`.
+        """Find the parameter for the items, and check the options ``split`` and ``shared``.
 
         Raises:
             TypeError: The function has no parameter for the items.
             ValueError: An option names an unknown parameter, or the one for the items.
         """
-        listed = signature_of(function, follow_wrapped=True).parameters
-        names = list(listed)
-        self._position = 1 if names[:1] in (["self"], ["cls"]) else 0
-        if len(names) <= self._position:
-            raise TypeError(f"{title} must take a list of items as its first argument")
-        self.name = names[self._position]
-        self._title = title
+        self._function_name = function_name
         self._split = split
         self._shared = shared
-        by_keyword = (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
-        self._positional = [name for name in names if listed[name].kind not in by_keyword]
-        takes_any = any(parameter.kind is Parameter.VAR_KEYWORD for parameter in listed.values())
-        for name in (*split, *shared):
-            if name == self.name or not (name in listed or takes_any):
-                raise ValueError(f"{name!r} is not one of the other arguments of {title}")
 
-    def given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Given:
-        """Find the items and the columns among the arguments of a call.
+        parameters = signature_of(function, follow_wrapped=True).parameters
+        keyword_kinds = (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
+        self._positional_names = [
+            name for name, parameter in parameters.items() if parameter.kind not in keyword_kinds
+        ]
+
+        # The items are the first argument, not counting ``self`` or ``cls``.
+        names = list(parameters)
+        is_method = bool(names) and names[0] in ("self", "cls")
+        self._items_position = 1 if is_method else 0
+        if len(names) <= self._items_position:
+            raise TypeError(f"{function_name} must take a list of items as its first argument")
+        self.items_name = names[self._items_position]
+
+        self._check_option_names(parameters)
+
+    def _check_option_names(self, parameters: Mapping[str, Parameter]) -> None:
+        kinds = {parameter.kind for parameter in parameters.values()}
+        accepts_any_keyword = Parameter.VAR_KEYWORD in kinds
+        for name in (*self._split, *self._shared):
+            is_accepted = name in parameters or accepts_any_keyword
+            if name == self.items_name or not is_accepted:
+                raise ValueError(
+                    f"{name!r} is not one of the other arguments of {self._function_name}"
+                )
+
+    def parse(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Batch:
+        """Find the items, and the arguments that are split along with them, in a call.
 
         Raises:
             TypeError: The items are not a list or a similar iterable.
-            ValueError: A column does not have one row for each item.
+            ValueError: A split argument does not have one row for each item.
         """
-        slot = self._position if len(args) > self._position else self.name
-        items: Any = args[slot] if isinstance(slot, int) else kwargs.get(slot)
+        location: Location
+        if len(args) > self._items_position:
+            location = self._items_position
+            items = self._list_items(args[location])
+        else:
+            location = self.items_name
+            items = self._list_items(kwargs.get(location))
+        batch = Batch(args, kwargs, location, items, split_arguments=())
+
+        split_arguments = [
+            self._validate_split_argument(argument, item_count=len(items))
+            for argument in self._other_arguments(batch)
+            if argument.name in self._split and argument.value is not None
+        ]
+        split_arguments.sort(key=lambda argument: argument.name)
+        return batch._replace(split_arguments=split_arguments)
+
+    def _list_items(self, items: Any) -> list[Any]:
         # Iterating over these would give characters, keys or column names.
-        is_misleading = isinstance(items, str | bytes | Mapping) or hasattr(type(items), "columns")
+        is_misleading = isinstance(items, str | bytes | Mapping) or is_table(items)
         if is_misleading or not isinstance(items, Iterable):
             raise TypeError(
-                f"{self._title} takes a list of items as {self.name!r}, "
+                f"{self._function_name} takes a list of items as {self.items_name!r}, "
                 f"not a {type(items).__name__}"
             )
-        given = Given(args, kwargs, slot, list(items), ())
-        columns = [
-            self._checked(column, len(given.items))
-            for column in self._others(given)
-            if column.name in self._split and column.value is not None
-        ]
-        return given._replace(columns=sorted(columns, key=lambda column: column.name))
+        return list(items)
 
-    def _checked(self, column: Column, count: int) -> Column:
-        value = column.value
-        if issubclass(type(value), Iterator | View):
+    def _validate_split_argument(self, argument: NamedArgument, item_count: int) -> NamedArgument:
+        """Check that an argument has a row for each item, and return it in an indexable form."""
+        value = argument.value
+        if issubclass(type(value), Iterator | MappingView):
             value = list(value)
-        parts = value.values() if isinstance(value, Mapping) else [value]
-        if any(_row_count(part) != count for part in parts):
+
+        # A mapping is taken to be a table, with a column under each key.
+        columns = value.values() if isinstance(value, Mapping) else [value]
+        if any(_count_rows(column) != item_count for column in columns):
             raise ValueError(
-                f"{self._title} splits {column.name!r} with its items, so that must have "
-                f"{count} rows"
+                f"{self._function_name} splits {argument.name!r} with its items, so that must have "
+                f"{item_count} rows"
             )
-        return column._replace(value=value)
+        return argument._replace(value=value)
 
-    def doubtful(self, given: Given) -> list[str]:
-        """Name the arguments that may have a row per item, but are not declared split or shared.
+    def find_ambiguous(self, batch: Batch) -> list[str]:
+        """Name the arguments that may have a row per item, but are not declared split or shared."""
+        item_count = len(batch.items)
+        if item_count <= 1:
+            # A single item gets the whole argument, whether that is meant to be split or shared.
+            return []
 
-        There are none in a call with a single item. That item gets the whole argument, which is
-        also in its key, so the pairing is right either way.
-        """
-        count = len(given.items)
         declared = {*self._split, *self._shared}
-        others = [argument for argument in self._others(given) if argument.name not in declared]
         return [
             argument.name
-            for argument in others
-            if count > 1 and _may_have_rows(argument.value, count)
+            for argument in self._other_arguments(batch)
+            if argument.name not in declared and _may_have_row_count(argument.value, item_count)
         ]
 
-    def _others(self, given: Given) -> Iterator[Column]:
+    def _other_arguments(self, batch: Batch) -> Iterator[NamedArgument]:
         """Yield all arguments but ``self`` and the items. All in ``*rest`` are named ``rest``."""
-        for at in range(self._position + 1, len(given.args)):
-            name = self._positional[min(at, len(self._positional) - 1)]
-            yield Column(name, at, given.args[at])
-        for keyword, value in given.kwargs.items():
-            if keyword != given.slot:
-                yield Column(keyword, keyword, value)
+        last_position = len(self._positional_names) - 1
+        for position in range(self._items_position + 1, len(batch.args)):
+            name = self._positional_names[min(position, last_position)]
+            yield NamedArgument(name, position, batch.args[position])
+
+        for keyword, value in batch.kwargs.items():
+            if keyword != batch.items_location:
+                yield NamedArgument(keyword, keyword, value)
 
 
-def _row_count(value: Any) -> int | None:
+def _count_rows(value: Any) -> int | None:
     """Return the number of rows of a sequence, array or table; None for anything else."""
-    kind = type(value)
-    if issubclass(kind, str | bytes | bytearray):
+    # Attributes are looked up on the class, so that no ``__getattr__`` of the user's runs.
+    cls = type(value)
+    if issubclass(cls, str | bytes | bytearray):
         return None
-    if issubclass(kind, Sequence | View):
+    if issubclass(cls, Sequence | MappingView):
         return len(value)
-    if not hasattr(kind, "__getitem__"):
+    if not hasattr(cls, "__getitem__"):
         return None
-    if hasattr(kind, "shape") or "shape" in getattr(value, "__dict__", ()):
-        shape = value.shape
-        return shape[0] if isinstance(shape, tuple) and shape and type(shape[0]) is int else None
-    return len(value) if hasattr(kind, "__array__") and hasattr(kind, "__len__") else None
+
+    if hasattr(cls, "shape") or "shape" in getattr(value, "__dict__", ()):
+        return _first_dimension(value.shape)
+    if hasattr(cls, "__array__") and hasattr(cls, "__len__"):
+        return len(value)
+    return None
 
 
-def _may_have_rows(value: Any, count: int) -> bool:
-    """Return whether a value, or a column in it, may have ``count`` rows.
+def _first_dimension(shape: object) -> int | None:
+    if isinstance(shape, tuple) and shape and type(shape[0]) is int:
+        return shape[0]
+    return None
+
+
+def _may_have_row_count(value: Any, row_count: int) -> bool:
+    """Return whether a value, or a column in it, may have this many rows.
 
     An iterator may, because only consuming it would tell its length.
     """
     if issubclass(type(value), Iterator):
         return not isinstance(value, io.IOBase)
-    return count in map(_row_count, (value, *_members(value)))
+    candidates = (value, *_possible_columns(value))
+    return any(_count_rows(candidate) == row_count for candidate in candidates)
 
 
-def _members(value: Any) -> Collection[Any]:
-    """Return the members of a small dict, tuple or dataclass, which may be columns."""
-    kind = type(value)
-    if dataclasses.is_dataclass(kind):
+def _possible_columns(value: Any) -> Collection[Any]:
+    """Return the members of a small dict, tuple or dataclass."""
+    cls = type(value)
+    if dataclasses.is_dataclass(cls):
         return attributes(value).values()
-    if not issubclass(kind, Mapping | tuple) or len(value) > MAX_COLUMNS:
+    if not issubclass(cls, Mapping | tuple) or len(value) > MAX_COLUMNS:
         return ()
-    members: Collection[Any] = value.values() if issubclass(kind, Mapping) else value
+    members: Collection[Any] = value.values() if issubclass(cls, Mapping) else value
     return members
 
 
-def _take(value: Any, positions: Sequence[int]) -> Any:
-    """Return the rows at these positions, in a value of the same kind."""
+def _take_rows(value: Any, indexes: Sequence[int]) -> Any:
+    """Return the rows of a sequence, array or table at these indexes, as a value of its kind."""
     if isinstance(value, Mapping):
-        return {name: _take(column, positions) for name, column in value.items()}
+        return {name: _take_rows(column, indexes) for name, column in value.items()}
+
     if isinstance(value, Sequence):
-        taken = [value[at] for at in positions]
-        return tuple(taken) if isinstance(value, tuple) else taken
-    if hasattr(type(value), "iloc"):
-        rows = value.iloc[list(positions)]
-        # The function may rely on the default index, as in ``gold[i]``.
-        return rows.reset_index(drop=True) if is_default_index(value.index) else rows
+        rows = [value[index] for index in indexes]
+        return tuple(rows) if isinstance(value, tuple) else rows
+
+    if is_pandas(value):
+        selected = value.iloc[list(indexes)]
+        # The function may rely on a default index that starts at 0, as in ``labels[i]``.
+        return selected.reset_index(drop=True) if is_default_index(value.index) else selected
+
     if library_of(value) == "pyarrow":
-        return value.take(list(positions))
+        return value.take(list(indexes))
     if library_of(value) == "scipy":
-        return value.tocsr()[list(positions)].asformat(value.format)
-    return value[list(positions)]
+        return value.tocsr()[list(indexes)].asformat(value.format)
+    return value[list(indexes)]
 
 
-def _element(value: Any, at: int) -> Any:
+def _row_at(value: Any, index: int) -> Any:
+    """Return one row of a split argument. Tables and sparse matrices keep both axes."""
     if isinstance(value, Mapping):
-        return {name: _element(column, at) for name, column in value.items()}
-    if library_of(value) == "scipy" or hasattr(type(value), "columns"):
-        return _take(value, [at])
-    return value.iloc[at] if hasattr(type(value), "iloc") else value[at]
+        return {name: _row_at(column, index) for name, column in value.items()}
+    if library_of(value) == "scipy" or is_table(value):
+        return _take_rows(value, [index])
+    return value.iloc[index] if is_pandas(value) else value[index]

@@ -1,11 +1,11 @@
-"""What a call of a batched function does: it takes a list of items, and each has its own entry.
+"""Calls of a batched function, which takes a list of items and has a cache entry for each item.
 
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact
 
-A call that cannot be split safely runs whole, and neither reads nor stores anything.
-The items of a batch are claimed and stored together, by the same `Load` as a single call's result.
-See docs/design/calls.md#batches.
+A *row* is one item's part of the function's result; see `rows`. A call that cannot be split safely
+runs whole, and neither reads nor stores anything. The items of a batch are claimed and stored
+together, by the same `CacheFill` as a single call's result. See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import call_user_code, nothing, shielded
+from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.reports import Explanation
-from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
@@ -41,46 +41,72 @@ from tiercluster.values.keys import Key
 from tiercluster.values.serialization import Metadata
 
 from . import rows
-from .batch_arguments import BatchParameters, Given
+from .batch_arguments import Batch, BatchParameters
 from .cached_calls import (
     BatchedOptions,
     Batching,
     CachedCalls,
     Caching,
     UncachedCalls,
-    objection,
+    reason_not_to_store,
     why_uncached,
 )
+from .explanations import Hit
 from .payoff import NOTICEABLE_CHECK_S
-from .results import Computed, Load
+from .results import CacheFill, RunResults, Storable
 from .rows import Row, Unsplittable
 from .runs import Run, begin_run, yield_to_event_loop
-from .single_flight import Fate, Outcome, Turn
+from .single_flight import LockState, Outcome, Status
 
 MAX_BATCH_SIZE: Final = 10_000
-FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
-MAX_READ: Final = 1024  # items in one bulk read
-# After a read within this fraction of the timeout, the next has twice the items.
-QUICK_SHARE: Final = 0.1
+MIN_READ_SIZE: Final = 32  # items that are read within one timeout, while their sizes are unknown
+MAX_READ_SIZE: Final = 1024  # items in one bulk read
+QUICK_READ_FRACTION: Final = 0.1  # a read is quick if it takes at most this much of the timeout
 
-_OPTIONS = tuple(BatchedOptions.__annotations__)
-# The names by which code gets numbers that no seed determines.
-_CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
-_WHOLE = "so the call is neither split nor cached"
+_OPTION_NAMES = tuple(BatchedOptions.__annotations__)
+# The names by which code gets random numbers that no seed determines.
+_RANDOM_SOURCES = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
+_NOT_SPLIT = "so the call is neither split nor cached"
+
+
+class _BatchKeys(NamedTuple):
+    """The cache keys of a batch.
+
+    Attributes:
+        shared_call: A call with the inputs that all items have in common.
+        item_calls: A call for each item, with its key.
+    """
+
+    shared_call: Call
+    item_calls: list[Call]
 
 
 class _Lookup(NamedTuple):
-    """The outcome of looking up a batched call's items in the cache.
+    """The cache keys of a batch, and the rows that are cached under them."""
+
+    shared_call: Call
+    item_calls: list[Call]
+    cached_rows: dict[Key, Row]
+
+    @property
+    def keys(self) -> list[Key]:
+        return [call.key for call in self.item_calls]
+
+
+class _BatchRun(NamedTuple):
+    """What one run of the function on a batch has produced.
 
     Attributes:
-        keys: The cache key of each item.
-        found: The cached results, by key.
-        shared: The part of the key derivation that all items have in common.
+        rows: The result, split by item.
+        traces: The recorded inputs of each item; empty if the rows must not be stored.
+        cost_s: The run time per item.
+        busy_s: The run time per item on an idle machine; None if the run mostly waited.
     """
 
-    keys: Sequence[Any]
-    found: dict[Any, Row]
-    shared: Call | None = None
+    rows: list[Row]
+    traces: list[bytes]
+    cost_s: float
+    busy_s: float | None
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
@@ -96,19 +122,27 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
         TypeError: An option is unknown, positional or of the wrong type.
         ValueError: An option has an invalid value.
     """
-    if first is not None and not callable(first) and not isinstance(first, classmethod):
+    is_function = callable(first) or isinstance(first, classmethod)
+    if first is not None and not is_function:
         raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
-    if unknown := options.keys() - _OPTIONS:
-        raise TypeError(f"batched() has no option {min(unknown)!r}: {', '.join(_OPTIONS)}")
+
+    unknown = sorted(name for name in options if name not in _OPTION_NAMES)
+    if unknown:
+        raise TypeError(f"batched() has no option {unknown[0]!r}: {', '.join(_OPTION_NAMES)}")
     if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
-    split, shared = (checked_names(name, options.get(name, ())) for name in ("split", "shared"))
-    if both := set(split) & set(shared):
-        raise ValueError(f"{min(both)!r} cannot be both split and shared")
-    others = {name: value for name, value in options.items() if name not in Batching._fields}
-    return Caching(batching=Batching(batch_size, progress, split, shared), **others)
+
+    split = checked_names("split", options.get("split", ()))
+    shared = checked_names("shared", options.get("shared", ()))
+    in_both = sorted(name for name in split if name in shared)
+    if in_both:
+        raise ValueError(f"{in_both[0]!r} cannot be both split and shared")
+
+    batching = Batching(batch_size, progress, split, shared)
+    other_options = {name: value for name, value in options.items() if name not in Batching._fields}
+    return Caching(batching=batching, **other_options)
 
 
 def calls_of(
@@ -118,9 +152,11 @@ def calls_of(
 
     A generator function gets a warning, and is never cached.
     """
-    calls = (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
+    calls_class = BatchedCalls if caching.batching else CachedCalls
+    calls = calls_class(api, function, caching, hits)
     if not is_generator(function):
         return calls
+
     calls.caveats.add(Caveat("is a generator, and cannot be cached", remedy="Return a list"))
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
@@ -132,456 +168,665 @@ class BatchedCalls(CachedCalls):
     """The operations of a function under `Client.batched`."""
 
     def __init__(
-        self, api: Api, function: Callable[..., Any], caching: Caching, *rest: Any
+        self,
+        api: Api,
+        function: Callable[..., Any],
+        caching: Caching,
+        hits: Hits | None = None,
+        caveats: Caveats | None = None,
     ) -> None:
-        super().__init__(api, function, caching, *rest)
-        assert caching.batching is not None
-        self._batch_size, self._shows_progress, split, shared = caching.batching
-        self._parameters = BatchParameters(function, self._keys.name, split, shared)
-        self._name = self._parameters.name
-        probed = self.tracking.outside.arguments if self.tracking.outside else set()
-        if unusable := probed.intersection(split) | {self._name} & {*probed, *caching.ignore}:
+        super().__init__(api, function, caching, hits, caveats)
+        batching = caching.batching
+        assert batching is not None
+        self._batching = batching
+        self._parameters = BatchParameters(
+            function, self._keys.name, split=batching.split, shared=batching.shared
+        )
+        self._reject_options_on_items()
+
+    def _reject_options_on_items(self) -> None:
+        """Raise ValueError if ``ignore=`` or ``depends_on=`` names an argument that is per item."""
+        items_name = self._parameters.items_name
+        dependencies = self.tracking.outside
+        used_by_depends_on = dependencies.arguments if dependencies else set()
+
+        per_item_names = (items_name, *self._batching.split)
+        misused = [name for name in per_item_names if name in used_by_depends_on]
+        if items_name in self._caching.ignore:
+            misused.append(items_name)
+
+        if misused:
             raise ValueError(
-                f"ignore= and depends_on= cannot use {min(unusable)!r}, which holds the items; "
+                f"ignore= and depends_on= cannot use {min(misused)!r}, which holds the items; "
                 "say what identifies an item with hash_by="
             )
 
-    def _without_run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        # The items may be an iterator, and the explanation of a miss needs them again.
-        return super()._without_run(*self._parameters.given(args, kwargs).whole())
+    # --- the operations of `CachedCalls` ----------------------------------------------------------
 
-    def _in_mode(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
-        given = self._parameters.given(args, kwargs)
-        if mode == switches.ON and self._referee.is_aside():
-            return self._referee.uncached(self._results(given, switches.OFF))
-        results = self._results(given, mode)
-        return self._api.gate.guarded(results) if mode == switches.ON else results
+    def _call_without_running(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Procedure[Any]:
+        # The items may be an iterator, and the explanation of a miss needs them again.
+        args, kwargs = self._parameters.parse(args, kwargs).arguments()
+        return super()._call_without_running(args, kwargs)
+
+    def _call_in_mode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str
+    ) -> Procedure[Any]:
+        batch = self._parameters.parse(args, kwargs)
+        if mode != switches.ON:
+            return self._call_batched(batch, mode)
+        if self._monitor.should_bypass():
+            return self._monitor.time_uncached_run(self._call_batched(batch, switches.OFF))
+        return self._api.gate.guarded(self._call_batched(batch, mode))
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        given = self._parameters.given(args, kwargs)
-        yield from shielded(self.invalidate(*given.whole()), self.caveats, nothing)
+        batch = self._parameters.parse(args, kwargs)
+        args, kwargs = batch.arguments()
+        yield from ignoring_bugs(self.invalidate(args, kwargs), self.caveats)
+
         mode = switches.OFF if switches.mode() == switches.OFF else switches.REFRESH
-        return (yield from self._results(given, mode))
+        return (yield from self._call_batched(batch, mode))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
-        # The items may be an iterator, and each former home needs them again.
-        return super().invalidate(*self._parameters.given(args, kwargs).whole())
+        # The items may be an iterator, and are needed again for each former name of the script.
+        args, kwargs = self._parameters.parse(args, kwargs).arguments()
+        return super().invalidate(args, kwargs)
 
-    def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+    def _delete_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all items, and return whether there were any.
 
         The items are handled separately, so that one without a key does not stop the others.
         """
-        given = self._parameters.given(args, kwargs)
-        was_there = False
-        if not isinstance(default := self._keys.scheme, DefaultKeys):
-            for arguments in given.each():
-                was_there |= yield from super()._invalidate(*arguments)
-            return was_there
-        for group in (yield from self._if_checkable(self._groups(default, given))) or ():
-            was_there |= yield from self._delete_group(group)
-        return was_there
+        batch = self._parameters.parse(args, kwargs)
+        scheme = self._keys.scheme
+        has_deleted = False
+
+        if isinstance(scheme, DefaultKeys):
+            prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
+            for prefix in prefixes or ():
+                has_deleted |= yield from self._delete_all_versions(prefix)
+        else:
+            for item_args, item_kwargs in batch.arguments_per_item():
+                has_deleted |= yield from super()._delete_results(item_args, item_kwargs)
+        return has_deleted
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
-        given = self._parameters.given(args, kwargs)
-        if len(given.items) != 1:
+        batch = self._parameters.parse(args, kwargs)
+        if len(batch.items) != 1:
             raise ValueError("each item has a key of its own: pass key_for() a list of one")
-        return self._calls(given, self._shared(given), torch_mode())[0].key
+        (call,) = self._derive_item_calls(batch, self._derive_shared_call(batch), torch_mode())
+        return call.key
+
+    # --- explanations -----------------------------------------------------------------------------
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
-        """Count the items that would miss, and explain the first of them."""
-        given = self._parameters.given(args, kwargs)
-        if why := self._why_bypassed():
-            return self._explainer.said("bypassed", why)
-        if not given.items:
-            return self._explainer.said("bypassed", "it has no items")
-        if names := self._parameters.doubtful(given):
-            return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
+        """Say whether all items of a call would hit. If not, explain the first that would miss."""
+        batch = self._parameters.parse(args, kwargs)
+        bypass_reason = self._why_bypassed() or self._why_not_split(batch)
+        if bypass_reason is not None:
+            return self._explainer.explanation("bypassed", bypass_reason)
+
         try:
-            shared, calls = yield from self._derived(given)
+            keys = yield from self._derive_keys(batch)
         except (UncheckableInput, SerializationError) as error:
-            return self._explainer.said("bypassed", why_uncached(error))
+            return self._explainer.explanation("bypassed", why_uncached(error))
+
+        hits = yield from self._find_hits(batch, keys.item_calls)
+        missing_indexes = [index for index, hit in enumerate(hits) if hit is None]
+        if missing_indexes:
+            return (yield from self._explain_misses(batch, keys, missing_indexes))
+
+        all_hits = [hit for hit in hits if hit is not None]
+        return self._explainer.explain_hits(all_hits, detail=f"{len(hits)} of {len(hits)} items")
+
+    def _why_not_split(self, batch: Batch) -> str | None:
+        if not batch.items:
+            return "it has no items"
+        ambiguous_names = self._parameters.find_ambiguous(batch)
+        if ambiguous_names:
+            return f"{ambiguous_names[0]} is in neither split= nor shared="
+        return None
+
+    def _find_hits(self, batch: Batch, item_calls: list[Call]) -> Procedure[list[Hit | None]]:
+        """Return the stored result that each item would get, or None if it would miss."""
         hits = []
-        for call in calls:
-            hits.append((yield from self._explainer.hit_of(call)))
-        for former in (yield from self._former_to_read(self._homes.current())):
-            for at, call in enumerate((yield from former._derived(given))[1]):
-                hits[at] = hits[at] or (yield from former._explainer.hit_of(call))
-        missing = [at for at, hit in enumerate(hits) if hit is None]
-        if not missing:
-            count = f"{len(calls)} of {len(calls)} items"
-            return self._explainer.said_of_hits(count, filter(None, hits))
-        first_batch = [calls[at] for at in missing[: self._batch_size]]
-        if (yield from self._import_noted(shared, first_batch)):
-            return (yield from self.explain(*given.whole()))
-        first = yield from self._explainer.miss(calls[missing[0]])
-        count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
-        return replace(first, detail=f"{first.detail}; {count}" if first.detail else count)
+        for call in item_calls:
+            hits.append((yield from self._explainer.find_hit(call)))
 
-    # --- keys -----------------------------------------------------------------------------------
+        # A script may have stored some of the results before its project was renamed.
+        for former in (yield from self._readable_under_former_names(is_after_miss=False)):
+            former_keys = yield from former._derive_keys(batch)
+            for index, call in enumerate(former_keys.item_calls):
+                if hits[index] is None:
+                    hits[index] = yield from former._explainer.find_hit(call)
+        return hits
 
-    def _shared(self, given: Given) -> Call:
+    def _explain_misses(
+        self, batch: Batch, keys: _BatchKeys, missing_indexes: list[int]
+    ) -> Procedure[Explanation]:
+        """Explain the first of the items that would miss, and say how many there are."""
+        missing_calls = [keys.item_calls[index] for index in missing_indexes]
+
+        # A real call would first repeat the imports of an earlier run. If that changes the keys,
+        # the items may hit after all.
+        first_batch = missing_calls[: self._batching.batch_size]
+        have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
+        if have_keys_changed:
+            args, kwargs = batch.arguments()
+            return (yield from self.explain(args, kwargs))
+
+        explanation = yield from self._explainer.explain_miss(missing_calls[0])
+        summary = (
+            f"{len(missing_calls)} of {len(keys.item_calls)} items miss, "
+            f"the first at index {missing_indexes[0]}"
+        )
+        detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
+        return replace(explanation, detail=detail)
+
+    # --- keys -------------------------------------------------------------------------------------
+
+    def _derive_keys(self, batch: Batch) -> Procedure[_BatchKeys]:
+        """Derive the cache keys of a batch, without blocking an event loop."""
+        if self._payoff.has_slow_keys:
+            yield from yield_to_event_loop()
+        shared_call = self._derive_shared_call(batch)
+        self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
+
+        derive_item_calls = partial(self._derive_item_calls, batch, shared_call, torch_mode())
+        may_read_files = isinstance(self._keys.scheme, DefaultKeys)
+        if may_read_files:
+            item_calls = yield FileWork(derive_item_calls)
+        else:
+            item_calls = derive_item_calls()
+        return _BatchKeys(shared_call, item_calls)
+
+    def _derive_shared_call(self, batch: Batch) -> Call:
         """Derive the part of the key that all items share. Custom keys have no such part."""
-        return self._keys.scheme.without_items(*given.shared())
+        args, kwargs = batch.shared_arguments()
+        return self._keys.scheme.without_items(args, kwargs)
 
-    def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
+    def _derive_item_calls(self, batch: Batch, shared_call: Call, mode: object) -> list[Call]:
         """Return a `Call` with a complete key for each item. This reads files.
 
         Args:
-            given: The arguments. In each returned call, the item replaces the list.
-            shared: The result of `_shared`.
+            batch: The arguments. In each returned call, the item replaces the list.
+            shared_call: The result of `_derive_shared_call`.
             mode: The `torch_mode` of the caller's thread, which may not be this thread.
         """
-        calls = [Call(*arguments) for arguments in given.each()]
-        items = given.identities(self.tracking.ignored)
-        self._keys.scheme.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
+        calls = [Call(args, kwargs) for args, kwargs in batch.arguments_per_item()]
+        calls_and_items = zip(calls, batch.values_to_hash(self.tracking.ignored), strict=True)
+        items_name = self._parameters.items_name
+        self._keys.scheme.complete_items(shared_call, items_name, calls_and_items, mode)
         return calls
 
-    def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
-        """Derive the cache keys of a batched call, without blocking an event loop.
-
-        Return a `Call` for the arguments that all items share, and one with each item's key.
-        """
-        if self._payoff.has_slow_keys:
-            yield from yield_to_event_loop()
-        shared = self._shared(given)
-        self._payoff.has_slow_keys = shared.check_s > NOTICEABLE_CHECK_S
-        derive = partial(self._calls, given, shared, torch_mode())
-        calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()
-        return shared, calls
-
-    def _groups(self, default: DefaultKeys, given: Given) -> Procedure[list[str]]:
-        """Return each item's group: the key prefix of its results in all code versions.
+    def _item_key_prefixes(self, scheme: DefaultKeys, batch: Batch) -> Procedure[list[str]]:
+        """Return for each item the key prefix that its results have in all code versions.
 
         An item without a key is left out.
         """
-        shared = default.group(*given.shared())
-        groups = []
-        for item in given.identities(self.tracking.ignored):
+        args, kwargs = batch.shared_arguments()
+        shared_prefix = scheme.group(args, kwargs)
+
+        prefixes = []
+        for item in batch.values_to_hash(self.tracking.ignored):
             try:
-                groups.append(default.item_group(shared, self._name, item))
+                prefixes.append(scheme.item_group(shared_prefix, self._parameters.items_name, item))
             except NoKey as error:
-                yield from self._go_without_key(error)
-        return groups
+                yield from self._report_missing_key(error)
+        return prefixes
 
-    # --- a call ---------------------------------------------------------------------------------
+    def _repeat_batch_imports(self, shared_call: Call, item_calls: list[Call]) -> Procedure[bool]:
+        """Import what an earlier run of this batch has imported; True if that changes the keys."""
+        scheme = self._keys.scheme
+        if not (shared_call.awaited_modules and isinstance(scheme, DefaultKeys)):
+            return False
+        modules = yield from self._catalog.read_imports(scheme.imports_id(item_calls))
+        return scheme.with_imports(shared_call, modules).version != shared_call.version
 
-    def _results(self, given: Given, mode: str) -> Procedure[Any]:
+    # --- a whole call -----------------------------------------------------------------------------
+
+    def _call_batched(self, batch: Batch, mode: str) -> Procedure[Any]:
         """Return the result of a batched call, caching each item separately if that is safe.
 
         If splitting the call could change its result, the function runs on all items, uncached.
         """
-        if (yield from shielded(self._can_split(given), self.caveats, nothing)):
+        can_split = yield from ignoring_bugs(self._can_split(batch), self.caveats)
+        if can_split:
             try:
-                return (yield from self._by_item(given, mode))
+                return (yield from self._call_item_by_item(batch, mode))
             except Unsplittable as error:
                 remedy = "An item's result must not depend on the other items"
-                self.caveats.add(Caveat(f"{error}, {_WHOLE}", remedy=remedy))
-                if error.result is not None and rows.count_of(error.result) == len(given.items):
-                    return error.result  # its one batch was the whole call
-        return (yield Compute(given.applied_to(self._function)))
+                self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
 
-    def _can_split(self, given: Given) -> Procedure[bool]:
-        """Return whether the call can safely be cached item by item.
+                # If the run that showed the problem covered all items, it need not be repeated.
+                if error.result is not None and rows.count_rows(error.result) == len(batch.items):
+                    return error.result
+
+        return (yield Compute(batch.bind(self._function)))
+
+    def _can_split(self, batch: Batch) -> Procedure[bool]:
+        """Return whether the call can safely be cached item by item, and warn if that is unclear.
 
         A call without items cannot: only the function knows the type of its empty result.
         """
-        yield from ()
-        names = self._parameters.doubtful(given)
-        self.caveats.add(*map(_doubt_about, names))
-        return bool(given.items) and not names
+        yield from ()  # `ignoring_bugs` takes a generator
+        ambiguous_names = self._parameters.find_ambiguous(batch)
+        for name in ambiguous_names:
+            self.caveats.add(_ambiguous_argument_warning(name))
+        return bool(batch.items) and not ambiguous_names
 
-    def _look_up(self, given: Given, mode: str) -> Procedure[_Lookup | None]:
-        """Derive the keys and read the rows; None if the items have no keys."""
-        began = monotonic()
-        if (derived := (yield from self._if_checkable(self._derived(given)))) is None:
-            return None
-        shared, calls = derived
-        if is_watched():
-            record_files(shared.including(calls).keyed_paths)
-        keys = [call.key for call in calls]
-        distinct = list(dict(zip(keys, calls, strict=True)).values())
-        if len(distinct) < len(keys):
-            self.caveats.add(*self._of_repeated_items(calls[0]))
-        found = dict[Key, Row]()
-        if mode == switches.ON:
-            found = yield from self._read(distinct, began)
-            if len(found) < len(distinct):
-                yield from self._if_checkable(self._add_former_rows(found, given, keys))
-            if not found:
-                self._count_miss(shared)
-            if len(found) < len(distinct):
-                yield from self._log_miss(next(call for call in calls if call.key not in found))
-        else:
-            yield from self._invalidate_former(*given.whole())
-        return _Lookup(keys, found, shared)
-
-    def _add_former_rows(
-        self, found: dict[Key, Row], given: Given, keys: Sequence[Key]
-    ) -> Procedure[None]:
-        """Add to ``found`` the missing rows that are stored under the script's former homes."""
-        for former in (yield from self._former_to_read(self._homes.after_miss())):
-            began = monotonic()
-            if missing := {key: at for at, key in enumerate(keys) if key not in found}:
-                _, calls = yield from former._derived(given.at([*missing.values()]))
-                stored = yield from former._read(calls, began)
-                pairs = zip(missing, calls, strict=True)
-                found |= {key: stored[call.key] for key, call in pairs if call.key in stored}
-
-    def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
-        began = monotonic()
+    def _call_item_by_item(self, batch: Batch, mode: str) -> Procedure[Any]:
+        """Read the cached rows, compute the missing ones, and join them all into one result."""
+        started_at = monotonic()
         lookup = None
         if mode != switches.OFF:
-            lookup = yield from shielded(self._look_up(given, mode), self.caveats, nothing)
-        keys, found, shared = lookup or _Lookup(range(len(given.items)), {})
-        items = {key: at for at, key in enumerate(keys)}
-        missing = [key for key in items if key not in found]
-        with self._progress(len(items), len(found)) as count:
-            for at in range(0, len(missing), self._batch_size):
-                some = missing[at : at + self._batch_size]
-                batch = given.at([items[key] for key in some])
-                load = self._rows(batch, some, mode if lookup else switches.OFF, len(missing))
-                found.update(zip(some, (yield from load), strict=True))
-                count(len(some))
-        if shared is not None and mode == switches.ON:
-            review = self._referee.review(shared, began, keys[0], len(keys))
-            yield from shielded(review, self.caveats, nothing)
-        return rows.join(list(_in_order(found, keys)))
+            lookup = yield from ignoring_bugs(self._look_up(batch, mode), self.caveats)
 
-    def _of_repeated_items(self, call: Call) -> Iterator[Caveat]:
-        """Yield warnings that equal items get one result, if the function uses randomness.
+        if lookup is None:
+            # Nothing is cached, but the function still runs in batches. Indexes stand in for keys.
+            indexes = range(len(batch.items))
+            computed_rows = yield from self._compute_missing_rows(batch, indexes, {}, switches.OFF)
+            return rows.join(_rows_in_order(computed_rows, indexes))
 
-        A user who repeats a prompt for such a function wants several samples.
+        keys = lookup.keys
+        all_rows = yield from self._compute_missing_rows(batch, keys, lookup.cached_rows, mode)
+        if mode == switches.ON:
+            review = self._monitor.review_call(lookup.shared_call, started_at, keys[0], len(keys))
+            yield from ignoring_bugs(review, self.caveats)
+        return rows.join(_rows_in_order(all_rows, keys))
+
+    def _compute_missing_rows(
+        self, batch: Batch, keys: Sequence[Any], cached_rows: Mapping[Any, Row], mode: str
+    ) -> Procedure[dict[Any, Row]]:
+        """Run the function on the uncached items, in batches. Return the rows of all items by key.
+
+        Equal items have the same key, and are computed only once.
         """
-        functions = (function for reach in call.reaches for function in reach.functions)
-        used = {name for function in functions for name in _global_names(function)}
-        for name in sorted(_CHANCE & used):
-            if not self.tracking.leaves_out(name):
-                what = "gives equal items one result, although it uses {}"
-                yield Caveat(what, name, "For several samples, pair each item with a number", name)
+        index_by_key = {key: index for index, key in enumerate(keys)}
+        missing_keys = [key for key in index_by_key if key not in cached_rows]
+        batch_size = self._batching.batch_size
 
-    def _split(self, result: Any, batch: Given) -> list[Row]:
-        columns = [column.value for column in batch.columns]
-        found = rows.split(result, batch.items, columns, self._keys.name)
-        may_count = len(found) > 1 and "enumerate" in _global_names(innermost(self._function))
-        if may_count and rows.has_positions(found, batch.items):
-            raise Unsplittable("returns the position of each item in its batch", result)
-        return found
+        all_rows = dict(cached_rows)
+        with self._progress_bar(total=len(index_by_key), cached=len(cached_rows)) as advance:
+            for start in range(0, len(missing_keys), batch_size):
+                batch_keys = missing_keys[start : start + batch_size]
+                sub_batch = batch.select([index_by_key[key] for key in batch_keys])
 
-    def _read(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
-        """Read the cached rows by key, in bulk reads whose size adapts to their speed."""
-        api = self._api
-        found = dict[Key, Any]()
-        at = 0
-        count = FIRST_READ
-        while some := calls[at : at + count]:
-            began = monotonic()
-            before = len(found)
-            at = at + count
-            read = api.get_many([call.key for call in some], found)
-            yield from api.or_recompute(read, self._variants.note_unreadable)
-            if len(found) - before < len(some):
-                yield from self._variants.probe(some)
-            if self._keys.scheme.has_outdated:
-                missed = [call for call in some if call.key not in found]
-                choices = yield from self._variants.choose(missed)
-                for call, choice in zip(missed, choices, strict=True):
-                    if choice.found:
-                        found[call.key] = choice.found.value
-            if monotonic() - began > QUICK_SHARE * api.options.timeout:
-                count = max(count // 2, FIRST_READ)
-            elif 2 * (len(found) - before) > count:  # misses say nothing about sizes
-                count = min(count * 2, MAX_READ)
-        found = {key: row for key, row in found.items() if rows.is_row(row)}
-        if found:
-            self._hits.add(self._catalog.keys, calls[0].version, monotonic() - called_at, *found)
-        return found
-
-    def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
-        """Compute and store one batch, and return its rows.
-
-        The keys are derived again, because earlier batches may have taken hours.
-
-        Args:
-            batch: The arguments of the batch.
-            missed: The keys under which its items have missed.
-            mode: See `switches.mode`.
-            total: The number of missing items in the whole call.
-        """
-        plan = None
-        if mode != switches.OFF:
-            plan = yield from shielded(self._plan(batch, missed, mode), self.caveats, nothing)
-        if plan is None:
-            result = yield Compute(batch.applied_to(self._function))
-            return self._split(result, batch)
-        shared, calls, found = plan
-        keys = [call.key for call in calls]
-        if left := [at for at, key in enumerate(keys) if key not in found]:
-            rest = batch.at(left)
-            load = self._load(rest, shared, [calls[at] for at in left], mode, total)
-            fallback = partial(self._rows_after_bug, rest, mode)
-            loaded = yield from shielded(load, self.caveats, fallback)
-            found.update(zip((keys[at] for at in left), loaded, strict=True))
-        return [found[key] for key in keys]
-
-    def _rows_after_bug(self, batch: Given, mode: str, result: Just | None) -> Procedure[list[Row]]:
-        return self._split((yield from self._after_bug(*batch.whole(), mode, result)), batch)
-
-    def _plan(
-        self, batch: Given, missed: list[Key], mode: str
-    ) -> Procedure[tuple[Call, list[Call], dict[Key, Row]] | None]:
-        """Derive the keys of a batch again, just before it runs.
-
-        Returns:
-            The shared call, each item's call, and any rows that are cached under changed keys. None
-            if the items have no keys.
-        """
-        if (derived := (yield from self._if_checkable(self._derived(batch)))) is None:
-            return None
-        shared, calls = derived
-        if (yield from self._import_noted(shared, calls)):
-            return (yield from self._plan(batch, missed, mode))
-        keys = [call.key for call in calls]
-        # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
-        # last run, too, so that run's results are under the new keys.
-        if mode == switches.ON and keys != missed:
-            return shared, calls, (yield from self._read(calls, monotonic()))
-        return shared, calls, {}
-
-    def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
-        """Import what an earlier run of this batch has imported; True if that changes the keys."""
-        if not (shared.awaited_modules and isinstance(self._keys.scheme, DefaultKeys)):
-            return False
-        noted = yield from self._catalog.read_imports(self._keys.scheme.imports_id(calls))
-        return self._keys.scheme.with_imports(shared, noted).version != shared.version
-
-    def _load(
-        self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
-    ) -> Procedure[list[Row]]:
-        """Run the function on a batch, then cache and return each item's result.
-
-        Args:
-            batch: The arguments of the batch.
-            shared: The part of the key derivation that all items have in common.
-            calls: A `Call` with the key of each item.
-            mode: See `switches.mode`.
-            total: The number of uncached items in the user's whole call.
-        """
-        if mode == switches.ON and self._keys.scheme.has_outdated:
-            calls = [choice.call for choice in (yield from self._variants.choose(calls))]
-        compute = partial(self._compute, batch, shared.including(calls), calls, total, mode)
-        load = Load(self._decorated.results, calls, Turn(), self._ttl_s, mode=mode)
-        outcomes = yield from load.run(compute)
-        if mode == switches.REFRESH:
-            yield from self._delete_unreplaced(calls, outcomes)
-        return [outcome.value for outcome in outcomes]
-
-    def _compute(
-        self,
-        batch: Given,
-        whole: Call,
-        calls: list[Call],
-        total: int,
-        mode: str,
-        prepared: Sequence[Metadata | None],
-    ) -> Procedure[list[Computed | Outcome]]:
-        """Run the function on a batch, and split its result into one for each item.
-
-        Args:
-            batch: The arguments of the batch.
-            whole: A `Call` with the inputs of all items in the batch.
-            calls: A `Call` with the key of each item.
-            total: The number of uncached items in the user's whole call.
-            mode: See `switches.mode`.
-            prepared: The metadata for each item's result; None if it cannot be stored.
-
-        Returns:
-            For each item, a `Computed` to store, or an `Outcome` if it stays uncached.
-        """
-        # Another thread or task may have mutated an argument while the keys were being claimed.
-        # For default keys, `Run.check_inputs` finds that.
-        is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
-        run = begin_run(self._keys, whole)
-        stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICEABLE_CHECK_S)
-        began = monotonic()
-        result = yield from run.compute(Compute(batch.applied_to(self._function)))
-        elapsed_s = monotonic() - began
-        cost_s = elapsed_s / len(calls)
-        if busy_s := stopwatch.busy_s(elapsed_s):
-            busy_s /= len(calls)
-        computed = call_user_code(self._split, result, batch)
-        tracing = _traces(run, whole, result, batch.items)
-        traces: list[bytes] = yield from self._api.best_effort(tracing, [], subject=self._keys.name)
-        is_unchanged &= bool(traces)
-        yield from run.record_imports(self._catalog, calls, self._ttl_s)
-        if any(prepared) and mode == switches.ON:
-            yield from self._decorated.misses.note_run(calls, cost_s, total)
-        # An embedding takes milliseconds; what is costly to lose is the call as a whole.
-        persist = self._api.persists(self._caching.persist, cost_s * total) or self._caching.persist
-        results: list[Computed | Outcome] = []
-        for at, (row, metadata) in enumerate(zip(computed, prepared, strict=True)):
-            if metadata is None:
-                results.append(Outcome(row, Fate.UNPREPARED))
-            elif why := objection(self._decorated, rows.element(row), is_unchanged):
-                results.append(Outcome(row, Fate.UNSTORED, why))
-            else:
-                complete = metadata._replace(
-                    cost_s=cost_s, busy_s=busy_s, persist=persist, trace=traces[at]
+                new_rows = yield from self._load_batch(
+                    sub_batch, batch_keys, mode, total_missing=len(missing_keys)
                 )
-                results.append(Computed(row, calls[at], complete))
-        return results
+                all_rows.update(zip(batch_keys, new_rows, strict=True))
+                advance(len(batch_keys))
+        return all_rows
 
     @contextmanager
-    def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
-        if not self._shows_progress or cached == total:
+    def _progress_bar(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
+        """Show a progress bar if the user has asked for one, and yield a function to advance it."""
+        if not self._batching.progress or cached == total:
             yield lambda count: None
             return
         name = self._keys.name.rpartition(".")[2]
         with import_module("tqdm.auto").tqdm(desc=name, total=total, initial=cached) as bar:
             yield bar.update
 
+    # --- reading rows -----------------------------------------------------------------------------
 
-def _doubt_about(name: str) -> Caveat:
+    def _look_up(self, batch: Batch, mode: str) -> Procedure[_Lookup | None]:
+        """Derive the items' keys and read their cached rows; None if the items have no keys."""
+        started_at = monotonic()
+        keys = yield from self._try_deriving_key(self._derive_keys(batch))
+        if keys is None:
+            return None
+        shared_call, item_calls = keys
+
+        # If another cached function is calling this one, its result depends on these files too.
+        if is_watched():
+            record_files(shared_call.including(item_calls).keyed_paths)
+
+        distinct_calls = list({call.key: call for call in item_calls}.values())
+        if len(distinct_calls) < len(item_calls):
+            self._warn_if_function_is_random(item_calls[0])
+
+        if mode != switches.ON:  # a refresh reads nothing
+            args, kwargs = batch.arguments()
+            yield from self._invalidate_under_former_names(args, kwargs)
+            return _Lookup(shared_call, item_calls, cached_rows={})
+
+        cached_rows = yield from self._read_rows(distinct_calls, started_at)
+        lookup = _Lookup(shared_call, item_calls, cached_rows)
+        if len(cached_rows) < len(distinct_calls):
+            yield from self._try_deriving_key(self._add_rows_from_former_names(batch, lookup))
+            yield from self._report_misses(lookup)
+        return lookup
+
+    def _warn_if_function_is_random(self, call: Call) -> None:
+        """Warn that equal items get one result, if the function uses unseeded randomness.
+
+        A user who repeats a prompt for such a function wants several samples.
+        """
+        functions = (function for reach in call.reaches for function in reach.functions)
+        used_names = {name for function in functions for name in _global_names(function)}
+
+        for source in sorted(_RANDOM_SOURCES & used_names):
+            if not self.tracking.leaves_out(source):
+                caveat = Caveat(
+                    "gives equal items one result, although it uses {}",
+                    subject=source,
+                    remedy="For several samples, pair each item with a number",
+                    name=source,
+                )
+                self.caveats.add(caveat)
+
+    def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
+        """Add the rows to ``lookup`` that a script has stored before its project was renamed."""
+        for former in (yield from self._readable_under_former_names(is_after_miss=True)):
+            started_at = monotonic()
+            missing_index_by_key = {
+                key: index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows
+            }
+            if not missing_index_by_key:
+                return
+
+            missing_batch = batch.select(list(missing_index_by_key.values()))
+            former_keys = yield from former._derive_keys(missing_batch)
+            former_rows = yield from former._read_rows(former_keys.item_calls, started_at)
+
+            for key, former_call in zip(missing_index_by_key, former_keys.item_calls, strict=True):
+                if former_call.key in former_rows:
+                    lookup.cached_rows[key] = former_rows[former_call.key]
+
+    def _report_misses(self, lookup: _Lookup) -> Procedure[None]:
+        """Count the lost time if no item has hit, and log the reason for the first miss."""
+        if not lookup.cached_rows:
+            self._count_miss(lookup.shared_call)
+        for call in lookup.item_calls:
+            if call.key not in lookup.cached_rows:
+                yield from self._log_miss(call)
+                return
+
+    def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
+        """Read the cached rows by key, in bulk reads whose size adapts to their speed."""
+        values: dict[Key, Any] = {}
+        read_size = MIN_READ_SIZE
+        position = 0
+        while position < len(calls):
+            chunk = calls[position : position + read_size]
+            position += read_size
+
+            started_at = monotonic()
+            hit_count = yield from self._read_chunk(chunk, into=values)
+            read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
+
+        cached_rows = {key: value for key, value in values.items() if rows.is_row(value)}
+        if cached_rows:
+            overhead_s = monotonic() - called_at
+            self._hits.add(self._catalog.keys, calls[0].version, overhead_s, *cached_rows)
+        return cached_rows
+
+    def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
+        """Read the cached values of these calls into a dict, and return how many were found."""
+        size_before = len(into)
+        read = self._api.get_many([call.key for call in calls], into)
+        yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
+
+        # A call that has missed may have a result under one of its alternative keys (variants).
+        if len(into) - size_before < len(calls):
+            yield from self._variants.detect_variants(calls)
+        if self._keys.scheme.has_outdated:
+            missed_calls = [call for call in calls if call.key not in into]
+            choices = yield from self._variants.choose(missed_calls)
+            for call, choice in zip(missed_calls, choices, strict=True):
+                if choice.cached is not None:
+                    into[call.key] = choice.cached.value
+
+        return len(into) - size_before
+
+    def _next_read_size(self, read_size: int, hit_count: int, elapsed_s: float) -> int:
+        """Halve the number of items per read after a slow read, and double it after a quick one."""
+        if elapsed_s > QUICK_READ_FRACTION * self._api.options.timeout:
+            return max(read_size // 2, MIN_READ_SIZE)
+        # A read that mostly missed says nothing about how long the values take to arrive.
+        if hit_count > read_size / 2:
+            return min(read_size * 2, MAX_READ_SIZE)
+        return read_size
+
+    # --- computing rows ---------------------------------------------------------------------------
+
+    def _load_batch(
+        self, batch: Batch, missed_keys: list[Key], mode: str, total_missing: int
+    ) -> Procedure[list[Row]]:
+        """Compute and store one batch of items that have missed, and return their rows.
+
+        Args:
+            batch: The arguments of the batch.
+            missed_keys: The keys under which its items have missed.
+            mode: Whether caching is on, off or refreshing.
+            total_missing: The number of uncached items in the user's whole call.
+        """
+        # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
+        lookup = None
+        if mode != switches.OFF:
+            second_lookup = self._look_up_again(batch, missed_keys, mode)
+            lookup = yield from ignoring_bugs(second_lookup, self.caveats)
+        if lookup is None:
+            result = yield Compute(batch.bind(self._function))
+            return self._split_result(result, batch)
+
+        keys = lookup.keys
+        rows_by_key = lookup.cached_rows
+        missing_indexes = [index for index, key in enumerate(keys) if key not in rows_by_key]
+        if missing_indexes:
+            missing_batch = batch.select(missing_indexes)
+            missing_calls = [lookup.item_calls[index] for index in missing_indexes]
+            fill = self._fill(missing_batch, lookup.shared_call, missing_calls, mode, total_missing)
+            fallback = partial(self._rows_after_bug, missing_batch, mode)
+            new_rows = yield from with_bug_fallback(fill, self.caveats, fallback)
+
+            for index, row in zip(missing_indexes, new_rows, strict=True):
+                rows_by_key[keys[index]] = row
+
+        return [rows_by_key[key] for key in keys]
+
+    def _rows_after_bug(self, batch: Batch, mode: str, result: Just | None) -> Procedure[list[Row]]:
+        args, kwargs = batch.arguments()
+        value = yield from self._finish_after_bug(args, kwargs, mode, result)
+        return self._split_result(value, batch)
+
+    def _look_up_again(
+        self, batch: Batch, missed_keys: list[Key], mode: str
+    ) -> Procedure[_Lookup | None]:
+        """Derive the keys of a batch again just before it runs, and read them if they have changed.
+
+        Return None if the items have no keys.
+        """
+        keys = yield from self._try_deriving_key(self._derive_keys(batch))
+        if keys is None:
+            return None
+        shared_call, item_calls = keys
+
+        have_imports_changed_keys = yield from self._repeat_batch_imports(shared_call, item_calls)
+        if have_imports_changed_keys:
+            return (yield from self._look_up_again(batch, missed_keys, mode))
+
+        # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
+        # last run of the program, too, so that run's results are under the new keys.
+        cached_rows: dict[Key, Row] = {}
+        if mode == switches.ON and [call.key for call in item_calls] != missed_keys:
+            cached_rows = yield from self._read_rows(item_calls, called_at=monotonic())
+        return _Lookup(shared_call, item_calls, cached_rows)
+
+    def _fill(
+        self, batch: Batch, shared_call: Call, item_calls: list[Call], mode: str, total_missing: int
+    ) -> Procedure[list[Row]]:
+        """Run the function on a batch, then cache and return each item's result.
+
+        Args:
+            batch: The arguments of the batch.
+            shared_call: The inputs that all items have in common.
+            item_calls: A call for each item, with its key.
+            mode: Whether this is a miss or a refresh.
+            total_missing: The number of uncached items in the user's whole call.
+        """
+        # Avoid overwriting results that are still right for other files or environments.
+        if mode == switches.ON and self._keys.scheme.has_outdated:
+            choices = yield from self._variants.choose(item_calls)
+            item_calls = [choice.call for choice in choices]
+        whole_call = shared_call.including(item_calls)
+
+        def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
+            run = yield from self._run_batch(batch, whole_call, item_calls)
+            if any(item_metadata) and mode == switches.ON:
+                costly_misses = self._decorated.costly_misses
+                yield from costly_misses.warn_if_recomputed(item_calls, run.cost_s, total_missing)
+            return self._results_to_store(run, item_calls, item_metadata, total_missing)
+
+        fill = CacheFill(self._decorated.context, item_calls, LockState(), self._ttl_s, mode=mode)
+        outcomes = yield from fill.run(compute)
+
+        if mode == switches.REFRESH:
+            yield from self._delete_unreplaced(item_calls, outcomes)
+        return [outcome.value for outcome in outcomes]
+
+    def _run_batch(
+        self, batch: Batch, whole_call: Call, item_calls: list[Call]
+    ) -> Procedure[_BatchRun]:
+        """Run the function on a batch, measuring its time and recording the inputs that it reads.
+
+        Args:
+            batch: The arguments of the batch.
+            whole_call: A call with the inputs of all items in the batch.
+            item_calls: A call for each item, with its key.
+        """
+        # Another thread may have changed an argument while the keys were being reserved. Default
+        # keys are checked after the run anyway, but custom keys must be checked now.
+        scheme = self._keys.scheme
+        are_keys_current = isinstance(scheme, DefaultKeys) or all(
+            scheme.is_unchanged(call) for call in item_calls
+        )
+
+        run = begin_run(self._keys, whole_call)
+        stopwatch = Stopwatch(is_thorough=whole_call.check_s > NOTICEABLE_CHECK_S)
+        started_at = monotonic()
+        result = yield from run.compute(Compute(batch.bind(self._function)))
+        elapsed_s = monotonic() - started_at
+        busy_s = stopwatch.busy_s(elapsed_s)
+
+        result_rows = call_user_code(self._split_result, result, batch)
+        tracing = _build_item_traces(run, whole_call, result, batch.items)
+        traces: list[bytes] = yield from self._api.best_effort(
+            tracing, fallback=[], subject=self._keys.name
+        )
+        yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
+
+        return _BatchRun(
+            rows=result_rows,
+            traces=traces if are_keys_current else [],
+            cost_s=elapsed_s / len(item_calls),
+            busy_s=None if busy_s is None else busy_s / len(item_calls),
+        )
+
+    def _split_result(self, result: Any, batch: Batch) -> list[Row]:
+        """Split the function's result into a row for each item, or raise `Unsplittable`."""
+        split_values = [argument.value for argument in batch.split_arguments]
+        result_rows = rows.split(result, batch.items, split_values, self._keys.name)
+
+        # An item's position would be different in another batch, so it must not be cached.
+        has_several_rows = len(result_rows) > 1
+        may_count = has_several_rows and "enumerate" in _global_names(innermost(self._function))
+        if may_count and rows.contain_batch_positions(result_rows, batch.items):
+            raise Unsplittable("returns the position of each item in its batch", result)
+        return result_rows
+
+    def _results_to_store(
+        self,
+        run: _BatchRun,
+        item_calls: list[Call],
+        item_metadata: Sequence[Metadata | None],
+        total_missing: int,
+    ) -> RunResults:
+        """Return a `Storable` for each item of a batch, or an `Outcome` if it must stay uncached.
+
+        Args:
+            run: The rows and measurements of the batch.
+            item_calls: A call for each item, with its key.
+            item_metadata: The metadata for each item; None if its key could not be reserved.
+            total_missing: The number of uncached items in the user's whole call.
+        """
+        # One item may take only milliseconds. What is costly to lose is the call as a whole.
+        persist = self._caching.persist
+        if self._api.persists(persist, run.cost_s * total_missing):
+            persist = True
+        are_inputs_unchanged = bool(run.traces)
+
+        results: list[Storable | Outcome] = []
+        for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
+            if metadata is None:
+                results.append(Outcome(row, Status.UNPREPARED))
+                continue
+
+            value = rows.element_of(row)
+            reason = reason_not_to_store(self._decorated, value, are_inputs_unchanged)
+            if reason is not None:
+                results.append(Outcome(row, Status.NOT_STORED, reason))
+                continue
+
+            metadata = metadata._replace(
+                cost_s=run.cost_s, busy_s=run.busy_s, persist=persist, trace=run.traces[index]
+            )
+            results.append(Storable(row, item_calls[index], metadata))
+        return results
+
+
+def _ambiguous_argument_warning(name: str) -> Caveat:
     return Caveat(
-        f"got {{}}, which may have one row for each item, {_WHOLE}",
-        f"the argument {name}",
-        f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
+        f"got {{}}, which may have one row for each item, {_NOT_SPLIT}",
+        subject=f"the argument {name}",
+        remedy=f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
     )
 
 
 def _global_names(function: Any) -> set[str]:
     """Return the names of the globals that a function uses, and of their attributes."""
-    uses = analyze(function.__code__).uses if type(function) is FunctionType else ()
+    if type(function) is not FunctionType:
+        return set()
+    uses = analyze(function.__code__).uses
     return {name for use in uses if use.is_global for name in (use.name, *use.path)}
 
 
-def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
-    """Return each item's packed trace, or an empty list if the function changed an argument.
+def _build_item_traces(
+    run: Run, whole_call: Call, result: Any, items: list[Any]
+) -> Procedure[list[bytes]]:
+    """Return each item's recorded inputs, or an empty list if the function changed an argument.
 
     Raises:
         SerializationError: The items' keys no longer describe the other inputs.
     """
     try:
-        after = yield from run.check_inputs()
+        call_after_run = yield from run.check_inputs()
     except ChangedArgument:
         return []
-    if after.files != whole.files:
+
+    if call_after_run.files != whole_call.files:
         raise SerializationError(
             "it has written files that are in its key; pass outputs as strings"
         )
-    return (yield from run.build_traces(whole, result, items))
+    return (yield from run.build_traces(whole_call, result, items))
 
 
-def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:
-    """Yield the row of each key.
+def _rows_in_order(rows_by_key: Mapping[Any, Row], keys: Sequence[Any]) -> list[Row]:
+    """Return the row of each key.
 
     A repeated item gets a copy, so that changing one result does not change another.
     """
-    seen = set()
+    ordered_rows = []
+    seen_keys = set()
     for key in keys:
-        row = found[key]
-        if key in seen and row[0] in rows.SEQUENCES:
-            with suppress(Exception):  # raised by a value that cannot be copied
+        row = rows_by_key[key]
+        # The rows of arrays and tables need no copy here, because joining them copies them.
+        if key in seen_keys and rows.is_from_sequence(row):
+            with suppress(Exception):  # a value that cannot be copied is shared instead
                 row = deepcopy(row)
-        seen.add(key)
-        yield row
+        seen_keys.add(key)
+        ordered_rows.append(row)
+    return ordered_rows

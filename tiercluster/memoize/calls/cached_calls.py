@@ -1,4 +1,4 @@
-"""What a call of a cached function does, as procedures that both clients run.
+"""Calls of a cached function, written as generators that yield their I/O steps to the client.
 
     hit, fresh ------------> return the result
     hit, past its TTL -----> ask for the lock --granted--> recompute, store, return the new result
@@ -29,7 +29,12 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import FunctionFailed, call_user_code, nothing, shielded
+from tiercluster.memoize.bugs import (
+    FunctionFailed,
+    call_user_code,
+    ignoring_bugs,
+    with_bug_fallback,
+)
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
@@ -65,30 +70,29 @@ from tiercluster.values.serialization import (
 )
 
 from . import claims
+from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download
 from .claims import Claim
 from .costly_misses import CostlyMisses
 from .explanations import Explainer
-from .former_homes import FormerHomes
+from .former_names import FormerNames
 from .payoff import NOTICEABLE_CHECK_S
-from .results import Computed, Load, Results
+from .results import CacheFill, RunResults, Storable, StoreContext
 from .runs import Run, begin_run, complete_key, repeat_earlier_imports, yield_to_event_loop
 from .single_flight import (
     RENEWED_LOCK,
-    Fate,
+    LockState,
     Outcome,
-    Turn,
+    Status,
     first_read_deadline,
     load_missing,
     mark_failure,
     single_flight_lock,
 )
-from .stepping_aside import ASYNC, Referee, note_download, payoff_of
-from .variants import Variants
+from .variants import Choice, Variants
 
 T = TypeVar("T")
 
-
-_misses = logging.getLogger("tiercluster.misses")
+_miss_log = logging.getLogger("tiercluster.misses")
 
 
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -102,9 +106,11 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
     """
     if callable(first) or isinstance(first, classmethod):
         return first, ttl
-    if first is not DEFAULT and ttl is not DEFAULT:
+    if first is DEFAULT:
+        return None, ttl
+    if ttl is not DEFAULT:
         raise TypeError("cached() got multiple values for argument 'ttl'")
-    return None, ttl if first is DEFAULT else first
+    return None, first
 
 
 class CommonOptions(TypedDict, total=False):
@@ -186,17 +192,21 @@ class Caching:
     watch: bool = True
 
     def allows(self, value: Any) -> bool:
-        """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
+        """Return whether the ``cache_none`` and ``unless`` options allow caching this result."""
         if value is None and not self.cache_none:
             return False
-        return self.unless is None or not call_user_code(bool, call_user_code(self.unless, value))
+        if self.unless is None:
+            return True
+        # Even `bool` runs the user's code, and may raise, as it does for an array.
+        is_excluded = call_user_code(bool, call_user_code(self.unless, value))
+        return not is_excluded
 
 
-class AgedResult(NamedTuple):
+class ResultWithTtl(NamedTuple):
     """A cached result, and the time until it expires."""
 
     value: Any
-    left_s: float
+    ttl_s: float
 
 
 class CachedCalls:
@@ -219,14 +229,20 @@ class CachedCalls:
     ) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
         self._client_api = api
-        api = api if caching.serializer is None else api.with_serializer(caching.serializer)
         self._function = function
         self._caching = caching
+        self._hits = hits or Hits()
+
+        # The options
+        if caching.serializer is not None:
+            api = api.with_serializer(caching.serializer)
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
         self._lock = single_flight_lock(caching.lock)
         persist = checked_persist(caching.persist)
         self._persist = api.options.persist if persist is None else persist
+
+        # Deriving keys
         self.tracking = tracking_of(
             function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
         )
@@ -242,70 +258,59 @@ class CachedCalls:
             watch=caching.watch,
             caveats=caveats,
         )
-        api = api_for_results(api, self._keys.caveats)
+        self.caveats = self._keys.caveats
+
+        # Reading results, with a check of the files and variables that they depend on
+        api = api_for_results(api, self.caveats)
         trust = Trust(api, self._keys)
         api = api.with_trace_check(trust)
         if api.store.directory is None and api.options.disk_cache is None:
-            api.on_download = partial(note_download, self._keys.caveats)
+            api.on_download = partial(warn_about_slow_download, self.caveats)
         self._api = api
-        self._explainer = Explainer(api, self._keys, trust)
-        self._hits = hits or Hits()
-        self._catalog = self._explainer.catalog
-        self.caveats = self._keys.caveats
-        home = caching.home if caching.key is None else None
-        self._homes = FormerHomes(api, self._keys, self._catalog, home or Home())
-        self._former: dict[Home, Self] = {}
-        kept_for = self._kept_for()
-        options = self._catalog.keys, kept_for, caching.key is None, *self.tracking.hash_by
-        self._payoff = payoff_of(innermost(function), *options)
-        self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
         self._variants = Variants(api, self._keys)
-        results = Results(
+        self._explainer = Explainer(api, self._keys, trust)
+        self._catalog = self._explainer.catalog
+
+        # A custom key does not contain the name of a script's project, so has no former names.
+        script = caching.home if caching.key is None else None
+        self._former_names = FormerNames(api, self._keys, self._catalog, script or Home())
+        self._by_former_name: dict[Home, Self] = {}
+
+        # Measuring whether the cache saves time
+        keep_reason = self._reason_to_keep_caching()
+        options = (self._catalog.keys, keep_reason, caching.key is None, *self.tracking.hash_by)
+        self._payoff = payoff_for(innermost(function), options)
+        self._monitor = PayoffMonitor(api, self._keys, self._catalog, self._payoff, keep_reason)
+
+        # Storing results
+        context = StoreContext(
             api=api,
             keys=self._keys,
             trust=trust,
             explainer=self._explainer,
             variants=self._variants,
-            given=Metadata(is_optional=True, persist=self._persist),
-            hashed=tuple(self.tracking.hash_by) if caching.previews else None,
+            base_metadata=Metadata(is_optional=True, persist=self._persist),
+            has_previews=caching.previews,
+            hidden_types=tuple(self.tracking.hash_by),
         )
-        misses = CostlyMisses(self._explainer, self.caveats)
-        self._decorated = Decorated(function, caching, results, misses)
+        costly_misses = CostlyMisses(self._explainer, self.caveats)
+        self._decorated = Decorated(function, caching, context, costly_misses)
 
-    def _kept_for(self) -> str:
-        """Return why the function must stay cached even if that is slower; empty if it need not."""
-        functions = self._function, innermost(self._function)
-        reasons = {
-            "of persist=": self._persist,
-            "of lock=": self._lock is not None,
-            "of its TTL": self._ttl_s is not None,
-            ASYNC: any(map(inspect.iscoroutinefunction, functions)),
-        }
-        return next(filter(reasons.get, reasons), "")
+    def _reason_to_keep_caching(self) -> KeepReason | None:
+        """Return why the function must stay cached even if that is slower than running it."""
+        if self._persist:
+            return KeepReason.PERSIST
+        if self._lock is not None:
+            return KeepReason.LOCK
+        if self._ttl_s is not None:
+            return KeepReason.TTL
 
-    def _at(self, search: Procedure[list[Home]]) -> Procedure[list[Self]]:
-        """Return this function under each former home that is found, only for reads and deletes."""
-        homes = yield from search
-        for home in homes:
-            if home not in self._former:
-                caching = replace(self._caching, home=home)
-                self._former[home] = type(self)(
-                    self._client_api, self._function, caching, self._hits, self.caveats
-                )
-        return [self._former[home] for home in homes]
+        with_and_without_decorators = (self._function, innermost(self._function))
+        if any(inspect.iscoroutinefunction(function) for function in with_and_without_decorators):
+            return KeepReason.ASYNC
+        return None
 
-    def _invalidate_former(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[bool]:
-        was_there = False
-        for former in (yield from self._at(self._api.or_miss(self._homes.revoke_others(), []))):
-            was_there |= yield from former.invalidate(tuple(args), dict(kwargs))
-        return was_there
-
-    def _former_to_read(self, search: Procedure[list[Home]]) -> Procedure[list[Self]]:
-        # With ``stale``, a result may be due, and would never be renewed there.
-        return [] if self._stale_s else (yield from self._at(search))
-
-    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
-        return self._keys.key(args, kwargs)
+    # --- a call -----------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Return the cached result for these arguments, renewing it if it is due.
@@ -314,92 +319,150 @@ class CachedCalls:
         """
         mode = switches.mode()
         if mode == switches.ONLY:
-            return self._without_run(args, kwargs)
-        return self._in_mode(args, kwargs, mode)
+            return self._call_without_running(args, kwargs)
+        return self._call_in_mode(args, kwargs, mode)
 
-    def _without_run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+    def _call_without_running(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Procedure[Any]:
         """Make an ordinary call, but raise `NotCached` wherever that would run the function."""
-        if not switches.mode_of_block():
+        # Within `cached_off` or `cached_refresh`, each call would run the function.
+        if switches.mode_of_block() is None:
             with suppress(FunctionFailed):
-                call = self._in_mode(args, kwargs, switches.ON)
-                return (yield from intercepted(call, Compute, _fail_run))
-        why = yield from shielded(self._why_missed(args, kwargs), self.caveats, nothing)
-        raise switches.refusal(self.caveats.function, why)
+                call = self._call_in_mode(args, kwargs, switches.ON)
+                return (yield from intercepted(call, Compute, _fail_instead_of_running))
 
-    def _why_missed(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[str]:
+        why = yield from ignoring_bugs(self._describe_miss(args, kwargs), self.caveats)
+        raise switches.not_cached_error(self.caveats.function, str(why))
+
+    def _describe_miss(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[str]:
+        """Return the reason why a call has found no result, for an error message."""
         try:
-            told = yield from self._api.gate.guarded(self.explain(args, kwargs))
+            explanation = yield from self._api.gate.guarded(self.explain(args, kwargs))
         except TierclusterError as error:
             return str(error)
-        if told:
+
+        if explanation.reason == "hit":
             return "a result is stored, but this call could not use it; see the log"
-        return escape_unprintable(": ".join(filter(None, (told.reason, told.detail))))
+        if explanation.detail:
+            return escape_unprintable(f"{explanation.reason}: {explanation.detail}")
+        return explanation.reason
 
-    def _in_mode(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
-        fallback = partial(self._after_bug, args, kwargs, mode)
-        return shielded(self._call(args, kwargs, mode), self.caveats, fallback)
+    def _call_in_mode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str
+    ) -> Procedure[Any]:
+        fallback = partial(self._finish_after_bug, args, kwargs, mode)
+        return with_bug_fallback(self._call(args, kwargs, mode), self.caveats, fallback)
 
-    def _after_bug(
+    def _finish_after_bug(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str, result: Just | None
     ) -> Procedure[Any]:
         """Finish a call without the cache, after an internal error of this library.
 
-        The function runs only if ``result`` is None, which means that it has not run yet. A refresh
-        first invalidates the old result.
+        The function runs only if ``result`` is None, which means that it has not run yet.
         """
         if mode == switches.REFRESH:  # the old result must not stay
-            yield from shielded(self.invalidate(args, kwargs), self.caveats, nothing)
+            yield from ignoring_bugs(self.invalidate(args, kwargs), self.caveats)
         if result is not None:
             return result.value
-        return (yield from self._plain(args, kwargs))
+        return (yield from self._run_uncached(args, kwargs))
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
-        payoff = self._payoff
-        if payoff.is_alert and mode == switches.ON and self._referee.is_aside():
-            return (yield from self._referee.uncached(self._plain(args, kwargs)))
-        if mode != switches.OFF:
-            if payoff.has_slow_keys:
-                yield from yield_to_event_loop()
-            began = monotonic()
-            try:
-                call = self._keys.scheme.call(args, kwargs)
-            except NoKey as error:
-                yield from self._go_without_key(error)
-            else:
-                payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
-                if call.key or (yield from self._can_complete(call)):
-                    if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
-                        return (yield from self._recompute(call))
-                    value = yield from self._api.gate.guarded(self._cached(call, began))
-                    if call.check_s > NOTICEABLE_CHECK_S or payoff.is_alert:
-                        yield from self._referee.review(call, began, call.key)
-                    return value
-        return (yield from self._plain(args, kwargs))
+        """Derive the key of a call, and use the cache as ``mode`` says: on, off or refresh."""
+        if mode == switches.OFF:
+            return (yield from self._run_uncached(args, kwargs))
 
-    def _plain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        # The cache is bypassed if checking the inputs has been slower than running the function.
+        payoff = self._payoff
+        if payoff.was_last_check_slow and mode == switches.ON and self._monitor.should_bypass():
+            return (yield from self._monitor.time_uncached_run(self._run_uncached(args, kwargs)))
+        if payoff.has_slow_keys:
+            yield from yield_to_event_loop()
+
+        started_at = monotonic()
+        try:
+            call = self._keys.scheme.call(args, kwargs)
+        except NoKey as error:
+            yield from self._report_missing_key(error)
+            has_key = False
+        else:
+            payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
+            # The key is still empty if it depends on files or URLs, which have to be read first.
+            has_key = True if call.key else (yield from self._try_completing_key(call))
+        if not has_key:
+            return (yield from self._run_uncached(args, kwargs))
+
+        # A refresh invalidates the old result, so it must reach the cluster even in an outage.
+        if mode == switches.REFRESH:
+            return (yield from self._recompute(call))
+
+        value = yield from self._api.gate.guarded(self._get_or_compute(call, started_at))
+        if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
+            yield from self._monitor.review_call(call, started_at, call.key)
+        return value
+
+    def _run_uncached(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
-    def _go_without_key(self, error: SerializationError) -> Procedure[None]:
-        """Warn that a call runs uncached because it has no key, and record why for listings.
+    def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
+        """Return the cached result of a call whose key is known, or compute it on a miss."""
+        api = self._api
+        deadline = first_read_deadline(api)
 
-        If `switches.is_strict` is true, raise ``error`` instead.
-        """
-        if switches.is_strict():
-            raise error
-        if not switches.allows_runs():  # the refusal gives the reason
-            return
-        self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
-        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
-        yield from self._api.gate.guarded(self._catalog.record_uncached_call(brief))
+        # To save a request, a read that misses also reserves (claims) the key for our result. It
+        # must not if another caller may get the lock, or if imports may still change the key.
+        claim = Claim(api, call.key)
+        fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
+        read = self._read_with_ttl if self._stale_s else api.lookup
+        reading: Procedure[Any] = read(claim.encoded_key, fetch)
+        cached = yield from api.or_recompute(reading, self._variants.on_unreadable_result)
 
-    def _can_complete(self, call: Call) -> Procedure[bool]:
+        if cached is None:
+            miss = self._handle_miss(call, claim, started_at, deadline)
+            return (yield from claims.withdraw_on_error([claim], miss))
+
+        # With ``stale=``, a result is renewed during the last seconds before it expires.
+        if self._stale_s and cached.ttl_s <= self._stale_s and switches.allows_runs():
+            loader = self._new_loader(call)
+            outcome = yield from self._renew(cached, loader)
+            self._count_outcome(loader.call, outcome, started_at)
+            return outcome.value
+
+        # This is `_count_hit`, inlined because every hit runs it.
+        self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
+        return cached.value
+
+    def _read_with_ttl(self, encoded_key: bytes, fetch: Fetch) -> Procedure[ResultWithTtl | None]:
+        """Read a result with its remaining TTL; None on a miss."""
+        read = GetOp((encoded_key,), meta=True)
+        yield from fetch(read)
+        entry = read.found(0)
+        if entry is None:
+            return None
+        value = self._api.values.decode(entry.data, entry.flags, encoded_key)
+        return ResultWithTtl(value, ttl_s=inf if entry.ttl is None else entry.ttl)
+
+    # --- keys -------------------------------------------------------------------------------------
+
+    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
+        return self._keys.key(args, kwargs)
+
+    def _derive_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[Call]:
+        """Return the call for these arguments, with its complete key."""
+        return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
+
+    def _repeat_earlier_imports(self, call: Call) -> Procedure[Call]:
+        return repeat_earlier_imports(self._keys, self._catalog, call)
+
+    def _try_completing_key(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
-        if (yield from self._if_checkable(complete_key(self._keys, call))) is None:
+        completed = yield from self._try_deriving_key(complete_key(self._keys, call))
+        if completed is None:
             return False
         record_files(call.keyed_paths)
         return True
 
-    def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
+    def _try_deriving_key(self, derivation: Procedure[T]) -> Procedure[T | None]:
         """Run the derivation of a key. Warn and return None if an input cannot be checked."""
         try:
             return (yield from derivation)
@@ -407,142 +470,153 @@ class CachedCalls:
             consequence = "the call cannot be cached; try passing the content"
             self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
-            yield from self._go_without_key(error)
+            yield from self._report_missing_key(error)
         return None
 
-    def _derived_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[Call]:
-        return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
+    def _report_missing_key(self, error: SerializationError) -> Procedure[None]:
+        """Warn that a call runs uncached because it has no key, and record why for listings.
 
-    def _cached(self, call: Call, began: float) -> Procedure[Any]:
-        api = self._api
-        deadline = first_read_deadline(api)
-        claim = Claim(api, call.key)
-        encoded_key = claim.encoded_key
-        # The read does not claim the key if there is a lock, since another caller may compute, nor
-        # if pending imports may still change the key.
-        fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
-        read = self._read_with_age if self._stale_s else api.lookup
-        reading: Procedure[Any] = read(encoded_key, fetch)
-        found = yield from api.or_recompute(reading, self._variants.note_unreadable)
-        if found is not None:
-            if self._stale_s and found.left_s <= self._stale_s and switches.allows_runs():
-                loader = self._loader(call)
-                return self._counted(loader, began, (yield from self._renew(found, loader)))
-            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
-            return found.value
-        missed = self._missed(call, claim, began, deadline)
-        return (yield from claims.withdrawn_on_error([claim], missed))
-
-    def _missed(self, call: Call, claim: Claim, began: float, deadline: float) -> Procedure[Any]:
-        """Handle a miss: look for the result under other keys, or else compute it.
-
-        First import the modules that an earlier run of this call imported, which may change the
-        key. Then try the call's variants, the results that were stored for other files or
-        environments.
+        In strict mode, raise ``error`` instead.
         """
-        if not call.variant:
-            fuller = yield from self._if_checkable(self._with_imports(call))
-            if fuller is not None and fuller.key != call.key:
-                record_files(fuller.keyed_paths)
-                return (yield from self._cached(fuller, began))
-        if not claim.is_own:  # a read gets its claim only if the call has no variant at all
-            is_refused = not claim.has_failed
-            if self._lock or call.awaited_modules:  # the read has not asked for a claim
-                is_refused = False
-                yield from self._variants.probe([call])
-            ((chosen, found),) = yield from self._variants.choose([call], always=is_refused)
-            if found and self._stale_s and chosen.variant > call.variant:
-                return (yield from self._cached(chosen, began))  # which also reads its age
-            if found:
-                self._hits.add(self._catalog.keys, call.version, monotonic() - began, chosen.key)
-                return found.value
+        if switches.is_strict():
+            raise error
+        if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
+            return
+
+        self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
+        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
+        yield from self._api.gate.guarded(self._catalog.record_uncached_call(brief))
+
+    # --- a miss -----------------------------------------------------------------------------------
+
+    def _handle_miss(
+        self, call: Call, claim: Claim, started_at: float, deadline: float
+    ) -> Procedure[Any]:
+        """Look for the result of a call under the other keys that it may have, or else compute it.
+
+        Args:
+            call: The call, with the key that has just missed.
+            claim: Our reservation of that key, if the read has made one.
+            started_at: The monotonic time at which the call began.
+            deadline: If the first read has taken until this time, the lock is skipped.
+        """
+        # An earlier run may have imported modules, and stored its result under a key with them.
+        if call.variant == 0:
+            with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
+            if with_imports is not None and with_imports.key != call.key:
+                record_files(with_imports.keyed_paths)
+                return (yield from self._get_or_compute(with_imports, started_at))
+
+        # A call can have several results (variants), for different files or environments. If the
+        # read was able to reserve the key, there are none.
+        if not claim.is_owned:
+            chosen, cached = yield from self._choose_variant(call, claim)
+            if cached is not None:
+                if self._stale_s and chosen.variant > call.variant:
+                    # Read it again with its TTL, since it may be due for renewal.
+                    return (yield from self._get_or_compute(chosen, started_at))
+                self._count_hit(chosen, started_at)
+                return cached.value
             call = chosen
-        for former in (yield from self._former_to_read(self._homes.after_miss())):
-            if found := (yield from self._if_checkable(former._stored(call, began))):
-                yield from claims.withdraw([claim])
-                return found.value
+
+        # A script may have stored the result before its project was renamed.
+        cached = yield from self._read_under_former_names(call, started_at)
+        if cached is not None:
+            yield from claims.withdraw([claim])
+            return cached.value
+
+        return (yield from self._compute_missing(call, claim, started_at, deadline))
+
+    def _choose_variant(self, call: Call, claim: Claim) -> Procedure[Choice]:
+        """After a miss, find a variant of the call with a usable result, or one to store it in."""
+        has_asked_for_claim = not (self._lock or call.awaited_modules)
+        if has_asked_for_claim:
+            # The store refuses a claim if the call has any variant, so they are worth reading.
+            has_variants = not claim.has_failed
+        else:
+            has_variants = False
+            yield from self._variants.detect_variants([call])
+
+        (choice,) = yield from self._variants.choose([call], always=has_variants)
+        return choice
+
+    def _compute_missing(
+        self, call: Call, claim: Claim, started_at: float, deadline: float
+    ) -> Procedure[Any]:
+        """Compute and store a missing result, or wait for another caller that is doing so."""
         yield from self._log_miss(call)
-        loader = self._loader(call, claim if claim.is_own else None)
-        # A holder that may not run would fail, and so make all waiting callers compute.
+
+        # If this process may not run the function, its lock would only make all waiters compute.
         lock = self._lock if self._lock and switches.allows_runs() else None
-        return self._counted(loader, began, (yield from load_missing(loader, lock, deadline)))
+        loader = self._new_loader(call, claim if claim.is_owned else None)
+        outcome = yield from load_missing(loader, lock, deadline)
 
-    def _stored(self, like: Call, began: float) -> Procedure[Just | None]:
-        """Read the result for the arguments of another call, without claiming its key."""
-        call = yield from self._derived_call(like.args, like.kwargs)
-        call = yield from self._with_imports(call)
-        ((call, found),) = yield from self._variants.choose([call], always=True)
-        if found:
-            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
-        return found
+        self._count_outcome(loader.call, outcome, started_at)
+        return outcome.value
 
-    def _with_imports(self, call: Call) -> Procedure[Call]:
-        return repeat_earlier_imports(self._keys, self._catalog, call)
+    def _new_loader(
+        self, call: Call, claim: Claim | None = None, mode: str = switches.ON
+    ) -> CallLoader:
+        ttl_s = self._ttl_s
+        if ttl_s is not None and ttl_s > 0:
+            ttl_s += self._stale_s
+        return CallLoader(self._decorated, call, ttl_s, claim, mode)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
         """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
 
         The root logger's level does not turn this on, because it takes several requests.
         """
-        if _misses.level and _misses.isEnabledFor(logging.INFO):
+        if _miss_log.level and _miss_log.isEnabledFor(logging.INFO):
             with suppress(TierclusterError):
-                _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
+                explanation = yield from with_one_timeout(self._explainer.explain_miss(call))
+                _miss_log.info("%s", explanation)
 
-    def _counted(self, loader: CallLoader, began: float, outcome: Outcome) -> Any:
-        """Count a hit if another caller computed the value, or else a miss. Return the value."""
-        call = loader.call
-        if outcome.fate is Fate.FOUND:
-            self._hits.add(self._catalog.keys, call.version, monotonic() - began, call.key)
+    # --- statistics -------------------------------------------------------------------------------
+
+    def _count_outcome(self, call: Call, outcome: Outcome, started_at: float) -> None:
+        """Count a hit if another caller has computed the value, or else a miss."""
+        if outcome.status is Status.ALREADY_CACHED:
+            self._count_hit(call, started_at)
         else:
             self._count_miss(call)
-        return outcome.value
+
+    def _count_hit(self, call: Call, started_at: float) -> None:
+        self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
 
     def _count_miss(self, call: Call) -> None:
         """Subtract the time for deriving a missed key from the statistic of time saved.
 
         This is done only if the previous key was slow, too. A quick key is not worth a report.
         """
-        if self._payoff.is_alert:
+        if self._payoff.was_last_check_slow:
             self._hits.add(self._catalog.keys, call.version, call.check_s)
 
-    def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
-        """Read a result with its remaining TTL; None on a miss."""
-        read = GetOp((encoded_key,), meta=True)
-        yield from fetch(read)
-        found = read.found(0)
-        if found is None:
-            return None
-        value = self._api.values.decode(found.data, found.flags, encoded_key)
-        return AgedResult(value, left_s=inf if found.ttl is None else found.ttl)
+    # --- renewing and refreshing ------------------------------------------------------------------
 
-    def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
-        """Recompute a result that is due, unless another caller is doing so or has just done so.
+    def _renew(self, stale: ResultWithTtl, loader: CallLoader) -> Procedure[Outcome]:
+        """Recompute a result that will soon expire, unless another caller is already doing so.
 
-        Never waits for the lock: without it, the cached result is returned.
-
-        If the function raises, the lock is left to expire. Other callers keep getting the cached
-        result until then, instead of each running a function that is failing.
+        This never waits for the lock. A caller that does not get it returns the cached result.
         """
         lock = self._lock or RENEWED_LOCK
-        hold, turn = lock.attempt(self._api, loader.encoded_key)
-        encoded_key = self._api.space.encode_key(loader.call.key)
+        hold, lock_state = lock.new_attempt(self._api, loader.encoded_key)
         try:
-            asked = hold.acquire()
-            if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
-                return Outcome(aged.value, Fate.FOUND)
-            again = self._read_with_age(encoded_key, self._api.fetch)
-            now = yield from self._api.or_recompute(again)
-            if now is not None and now.left_s > aged.left_s:
-                outcome = Outcome(now.value, Fate.FOUND)
-            else:
-                outcome = yield from loader.load(turn)
+            is_granted = yield from self._api.best_effort(
+                hold.acquire(), fallback=0, consequence="the cached value was returned"
+            )
+            if not is_granted:
+                return Outcome(stale.value, Status.ALREADY_CACHED)
+
+            outcome = yield from self._renew_under_lock(stale, loader, lock_state)
             with suppress(TierclusterError):  # the background thread retries the release
                 yield from hold.release()
             return outcome
         except Exception:
+            # Keep the lock until it expires, so that other callers go on using the cached result
+            # instead of each running a function that is failing.
             hold.let_expire()
-            # Without a failure marker, callers that miss after the result has expired would wait
-            # for this lock, although nobody is computing.
+            # Callers that miss once the result has expired must not wait for that lock, though.
             if self._lock:
                 with suppress(TierclusterError):
                     yield from mark_failure(self._api, loader.encoded_key, hold, lock.ttl_s)
@@ -551,27 +625,56 @@ class CachedCalls:
             hold.give_up()
             raise
 
-    def _loader(
-        self, call: Call, claim: Claim | None = None, mode: str = switches.ON
-    ) -> CallLoader:
-        ttl_s = self._ttl_s
-        if ttl_s is not None and ttl_s > 0:
-            ttl_s += self._stale_s
-        return CallLoader(self._decorated, call, ttl_s, claim, mode)
+    def _renew_under_lock(
+        self, stale: ResultWithTtl, loader: CallLoader, lock_state: LockState
+    ) -> Procedure[Outcome]:
+        """Recompute a stale result, unless the lock's previous holder has just renewed it."""
+        encoded_key = self._api.space.encode_key(loader.call.key)
+        read = self._read_with_ttl(encoded_key, self._api.fetch)
+        current = yield from self._api.or_recompute(read)
+        if current is not None and current.ttl_s > stale.ttl_s:
+            return Outcome(current.value, Status.ALREADY_CACHED)
+        return (yield from loader.compute_and_store(lock_state))
 
-    def _recompute(self, call: Call, *, deletes_group: bool = False) -> Procedure[Any]:
-        """Replace a call's result; with ``deletes_group``, also delete those of other versions."""
-        call = (yield from self._if_checkable(self._with_imports(call))) or call
-        # An older run may hold a claim under another key, and move it to ours.
-        may_move = call.group and (call.looks_outside or call.awaited_modules)
-        if deletes_group or may_move:
-            yield from self._delete_group(call.group, call.key)
-        yield from self._invalidate_former(call.args, call.kwargs)
-        outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Replace the result for these arguments, and delete those of other versions."""
+        fallback = partial(self._finish_after_bug, args, kwargs, switches.REFRESH)
+        refresh = self._refresh(args, kwargs, switches.mode())
+        return with_bug_fallback(refresh, self.caveats, fallback)
+
+    def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
+        """Run the function and replace its cached result, or just delete that if caching is off."""
+        call = None
+        if mode != switches.OFF:
+            call = yield from self._try_deriving_key(self._derive_call(args, kwargs))
+
+        if call is None:
+            yield from self.invalidate(args, kwargs)
+            return (yield from self._run_uncached(args, kwargs))
+
+        record_files(call.keyed_paths)
+        has_default_key = bool(call.group)
+        return (yield from self._recompute(call, delete_other_versions=has_default_key))
+
+    def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
+        """Run the function and replace the call's result, so that no older result can survive."""
+        with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
+        call = with_imports or call
+
+        # A key with files or pending imports can change during a run. So an older run may still be
+        # computing under another key, and then store under ours. Deleting its key prevents that.
+        can_key_change = bool(call.group and (call.looks_outside or call.awaited_modules))
+        if delete_other_versions or can_key_change:
+            yield from self._delete_all_versions(call.group, except_key=call.key)
+        yield from self._invalidate_under_former_names(call.args, call.kwargs)
+
+        loader = self._new_loader(call, mode=switches.REFRESH)
+        outcome = yield from loader.compute_and_store(LockState())
         yield from self._delete_unreplaced([call], [outcome])
-        if may_move and outcome.fate is not Fate.STORED:
-            # An older run that shared our claim may have moved it, and stored under another key.
-            yield from self._delete_group(call.group)
+
+        # Likewise, an older run may have taken over our key, and stored under another one.
+        if can_key_change and outcome.status is not Status.STORED:
+            yield from self._delete_all_versions(call.group)
         return outcome.value
 
     def _delete_unreplaced(
@@ -579,98 +682,81 @@ class CachedCalls:
     ) -> Procedure[None]:
         """Delete the stored results of these calls that a refresh has not overwritten.
 
-        These are the variants for other files or environments, and the results whose replacement
-        was not stored. They may come from a call that began before this one, and so be older.
+        These are the results whose replacement was not stored, and the calls' variants for other
+        files or environments. They may come from a run that began before this one.
         """
-        others = [key for call in calls for key in self._variants.later_keys(call)]
-        pairs = zip(calls, outcomes, strict=True)
-        if keys := [call.key for call, outcome in pairs if outcome.fate is not Fate.STORED]:
-            yield from self._delete(keys + others)
-        elif others:
-            yield from self._api.or_recompute(self._api.delete_many(others))
+        other_variant_keys = [
+            key for call in calls for key in self._variants.keys_of_later_variants(call)
+        ]
+        unreplaced_keys = [
+            call.key
+            for call, outcome in zip(calls, outcomes, strict=True)
+            if outcome.status is not Status.STORED
+        ]
 
-    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        """Replace the result for these arguments, and delete those of other versions."""
-        fallback = partial(self._after_bug, args, kwargs, switches.REFRESH)
-        return shielded(self._refresh(args, kwargs, switches.mode()), self.caveats, fallback)
+        if unreplaced_keys:
+            yield from self._delete_keys(unreplaced_keys + other_variant_keys)
+        elif other_variant_keys:
+            yield from self._api.or_recompute(self._api.delete_many(other_variant_keys))
 
-    def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
-        call = None  # it is derived only once: the function may mutate its arguments
-        if mode != switches.OFF:
-            call = yield from self._if_checkable(self._derived_call(args, kwargs))
-        if call is None:
-            yield from self.invalidate(args, kwargs)
-            return (yield from self._plain(args, kwargs))
-        record_files(call.keyed_paths)
-        return (yield from self._recompute(call, deletes_group=bool(call.group)))
+    # --- deleting ---------------------------------------------------------------------------------
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
-        was_there = yield from self._invalidate(args, kwargs)
-        return (yield from self._invalidate_former(args, kwargs)) or was_there
+        had_result = yield from self._delete_results(args, kwargs)
+        had_former_result = yield from self._invalidate_under_former_names(args, kwargs)
+        return had_result or had_former_result
 
-    def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+    def _delete_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         try:
-            if group := self._keys.scheme.group(args, kwargs):
-                return (yield from self._delete_group(group))
-            return (yield from self._delete([self._keys.key(args, kwargs)]))
-        except NoKey as error:  # so it has no result either
-            yield from self._go_without_key(error)
+            key_prefix = self._keys.scheme.group(args, kwargs)
+            if key_prefix:
+                return (yield from self._delete_all_versions(key_prefix))
+            custom_key = self._keys.key(args, kwargs)
+            return (yield from self._delete_keys([custom_key]))
+        except NoKey as error:  # a call without a key has no result either
+            yield from self._report_missing_key(error)
             return False
 
-    def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
-        deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
-        yield from self._catalog.invalidate(deleted)
-        return bool(deleted)
+    def _delete_all_versions(self, key_prefix: str, except_key: Key = "") -> Procedure[bool]:
+        """Delete the results of all code versions for some arguments, given their `Call.group`."""
+        delete = scans.delete_group(self._api, key_prefix, except_key)
+        deleted_keys = yield from self._api.or_miss(delete, fallback=[])
+        yield from self._catalog.invalidate(deleted_keys)
+        return bool(deleted_keys)
 
-    def _delete(self, keys: Sequence[Key]) -> Procedure[bool]:
+    def _delete_keys(self, keys: Sequence[Key]) -> Procedure[bool]:
         delete = DeleteOp(self._api.space.encode_keys(keys))
-        yield from self._api.or_miss(self._api.unconfirmed.invalidating(delete), None)
-        yield from self._catalog.invalidate(list(compress(keys, delete.found)))
-        return any(delete.found)
-
-    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
-        if why := self._why_bypassed():
-            return self._explainer.said("bypassed", why)
-        try:
-            call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
-        except (UncheckableInput, SerializationError) as error:
-            return self._explainer.said("bypassed", why_uncached(error))
-        if not (told := (yield from self._explainer.explain(call))):
-            for former in (yield from self._former_to_read(self._homes.current())):
-                if hit := (yield from former.explain(args, kwargs)):
-                    return hit
-        return told
-
-    def _why_bypassed(self) -> str:
-        mode = switches.mode_of_block() or switches.mode()
-        if mode in (switches.OFF, switches.REFRESH):
-            return f"caching is switched to {mode}"
-        return self._referee.times() if self._referee.is_aside() else ""
-
-    def results(self) -> Procedure[list[CachedResult]]:
-        found = yield from self._catalog.list_results(self._keys.scheme.version())
-        for former in (yield from self._at(self._homes.current())):
-            found += yield from former.results()
-        return Table(RESULT_HEADINGS, found)
+        yield from self._api.or_miss(self._api.unconfirmed.invalidating(delete), fallback=None)
+        deleted_keys = list(compress(keys, delete.found))
+        yield from self._catalog.invalidate(deleted_keys)
+        return bool(deleted_keys)
 
     def prune(self, older_than: Duration, *, is_dry: bool) -> Procedure[int]:
+        """Delete the results of code versions that have long been unused, and count them."""
         unused_s = period("older_than", older_than)
+        # Report the pending hits first, because they show which versions are in use.
         yield from self._hits.report(self._api.options.timeout)
+
         pruning = Pruning(self._api, self._keys.prefix)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
         self._catalog.forget_version()
-        for former in (yield from self._at(self._homes.current())):
+
+        former_names = yield from self._former_names.find()
+        for former in self._under_names(former_names):
             count += yield from former.prune(older_than, is_dry=is_dry)
         return count
 
     def clear(self) -> Procedure[None]:
-        with self._homes.revoking_on_failure():
+        """Delete all results of the function, and their records."""
+        with self._former_names.revoking_on_failure():
             yield from self._clear_results()
             yield from self._catalog.clear()
-            for former in (yield from self._at(self._homes.revoke_others())):
+
+            former_names = yield from self._former_names.revoke_other_copies()
+            for former in self._under_names(former_names):
                 yield from former.clear()
-        self._homes.after_clear()
+        self._former_names.reset()
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys.
@@ -683,6 +769,99 @@ class CachedCalls:
         if self._keys.pattern is not None:
             return scans.delete_selected(self._api, self._keys.pattern.selector(self._api.space))
         return scans.delete_prefix(self._api, self._keys.prefix + "{")
+
+    # --- explanations and listings ----------------------------------------------------------------
+
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        """Say whether a call with these arguments would hit, and why not."""
+        bypass_reason = self._why_bypassed()
+        if bypass_reason is not None:
+            return self._explainer.explanation("bypassed", bypass_reason)
+
+        try:
+            call = yield from self._derive_call(args, kwargs)
+            call = yield from self._repeat_earlier_imports(call)
+        except (UncheckableInput, SerializationError) as error:
+            return self._explainer.explanation("bypassed", why_uncached(error))
+
+        explanation = yield from self._explainer.explain(call)
+        if explanation.reason == "hit":
+            return explanation
+
+        # A script may have stored the result before its project was renamed.
+        for former in (yield from self._readable_under_former_names(is_after_miss=False)):
+            former_explanation = yield from former.explain(args, kwargs)
+            if former_explanation.reason == "hit":
+                return former_explanation
+        return explanation
+
+    def _why_bypassed(self) -> str | None:
+        """Return why a call would not even read the cache; None if it would."""
+        mode = switches.mode_of_block() or switches.mode()
+        if mode in (switches.OFF, switches.REFRESH):
+            return f"caching is switched to {mode}"
+        if self._monitor.should_bypass():
+            return self._monitor.describe_times()
+        return None
+
+    def results(self) -> Procedure[list[CachedResult]]:
+        """List the function's stored results."""
+        results = yield from self._catalog.list_results(self._keys.scheme.version())
+        former_names = yield from self._former_names.find()
+        for former in self._under_names(former_names):
+            results += yield from former.results()
+        return Table(RESULT_HEADINGS, results)
+
+    # --- the former names of a script (see `former_names`) ----------------------------------------
+
+    def _under_names(self, names: Sequence[Home]) -> list[Self]:
+        """Return this function as it was under each former name, only for reads and deletes."""
+        for name in names:
+            if name not in self._by_former_name:
+                caching = replace(self._caching, home=name)
+                self._by_former_name[name] = type(self)(
+                    self._client_api, self._function, caching, self._hits, self.caveats
+                )
+        return [self._by_former_name[name] for name in names]
+
+    def _readable_under_former_names(self, *, is_after_miss: bool) -> Procedure[list[Self]]:
+        """Return this function under each former name from which a call may take its result."""
+        if self._stale_s:  # a result under a former name would never be renewed
+            return []
+        if is_after_miss:
+            names = yield from self._former_names.find_after_miss()
+        else:
+            names = yield from self._former_names.find()
+        return self._under_names(names) if names else []
+
+    def _read_under_former_names(self, call: Call, started_at: float) -> Procedure[Just | None]:
+        """Return the result that a script has stored for this call under a former name, if any."""
+        for former in (yield from self._readable_under_former_names(is_after_miss=True)):
+            read = former._read_without_claim(call.args, call.kwargs, started_at)
+            cached = yield from self._try_deriving_key(read)
+            if cached is not None:
+                return cached
+        return None
+
+    def _read_without_claim(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], started_at: float
+    ) -> Procedure[Just | None]:
+        call = yield from self._derive_call(args, kwargs)
+        call = yield from self._repeat_earlier_imports(call)
+        (choice,) = yield from self._variants.choose([call], always=True)
+        if choice.cached is not None:
+            self._count_hit(choice.call, started_at)
+        return choice.cached
+
+    def _invalidate_under_former_names(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Procedure[bool]:
+        """Make sure that no copy of a script still finds an old result under a former name."""
+        names = yield from self._api.or_miss(self._former_names.revoke_other_copies(), fallback=[])
+        had_result = False
+        for former in self._under_names(names):
+            had_result |= yield from former.invalidate(tuple(args), dict(kwargs))
+        return had_result
 
 
 class UncachedCalls:
@@ -706,8 +885,8 @@ class Decorated(NamedTuple):
 
     function: Callable[..., Any]
     caching: Caching
-    results: Results
-    misses: CostlyMisses
+    context: StoreContext
+    costly_misses: CostlyMisses
 
 
 class CallLoader:
@@ -727,100 +906,137 @@ class CallLoader:
     def __init__(
         self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None, mode: str
     ) -> None:
-        self.api = decorated.results.api
-        self._keys = decorated.results.keys
-        self._catalog = decorated.results.explainer.catalog
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s
         self._claim = claim
         self._mode = mode
 
+        self._context = decorated.context
+        self.api = self._context.api
+        self._keys = self._context.keys
+        self._catalog = self._context.explainer.catalog
+
     @property
     def encoded_key(self) -> bytes:
         """The key of the call's first variant, so that callers of all variants share one lock."""
-        first = self._keys.scheme.in_variant(self.call, 0)
-        return self.api.space.encode_key(first.key)
+        first_variant = self._keys.scheme.in_variant(self.call, 0)
+        return self.api.space.encode_key(first_variant.key)
 
     def read(self) -> Procedure[Just | None]:
-        variants = self._decorated.results.variants
+        """Return the cached result if there is one by now, in any variant of the call."""
+        variants = self._context.variants
         if not self._keys.scheme.has_variants:
             lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
-            if found := (yield from self.api.or_recompute(lookup, variants.note_unreadable)):
-                return found
+            return (yield from self.api.or_recompute(lookup, variants.on_unreadable_result))
+
         (choice,) = yield from variants.choose([self.call], always=True)
         self.call = choice.call
-        return choice.found
+        return choice.cached
 
-    def load(self, turn: Turn) -> Procedure[Outcome]:
-        has_moved = turn.hold is not None and (yield from self._follow_key())
-        if has_moved and (found := (yield from self.read())) is not None:
-            return Outcome(found.value, Fate.FOUND)
+    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
+        """Run the function, and try to cache its result."""
+        # If the key has changed while we waited for the lock, the new key may have a result.
+        may_have_waited = lock_state.hold is not None
+        if may_have_waited and (yield from self._update_key()):
+            cached = yield from self.read()
+            if cached is not None:
+                return Outcome(cached.value, Status.ALREADY_CACHED)
 
-        def compute(prepared: Sequence[Metadata | None]) -> Procedure[list[Computed | Outcome]]:
-            return [(yield from self._compute(turn, prepared[0]))]
+        def compute(metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
+            result = yield from self._run_function(lock_state, metadata[0])
+            return [result]
 
-        claimed = [self._claim] if self._claim else []
-        load = Load(self._decorated.results, [self.call], turn, self._ttl_s, claimed, self._mode)
-        (outcome,) = yield from load.run(compute)
+        fill = CacheFill(
+            self._context,
+            calls=[self.call],
+            lock_state=lock_state,
+            ttl_s=self._ttl_s,
+            existing_claims=[self._claim] if self._claim else [],
+            mode=self._mode,
+        )
+        (outcome,) = yield from fill.run(compute)
         return outcome
 
     def can_prepare(self) -> Procedure[bool]:
-        # In an exclusive turn, the claim would replace a newer result.
-        return Load(self._decorated.results, [self.call], Turn(), self._ttl_s).can_prepare()
+        # This acts as if without the lock, since the holder's claim would replace a newer result.
+        return CacheFill(self._context, [self.call], LockState(), self._ttl_s).can_prepare()
 
-    def _follow_key(self) -> Procedure[bool]:
+    def _update_key(self) -> Procedure[bool]:
         """Derive the key again after a wait for the lock, and return whether it has changed.
 
         If the lock's holder has written an input file or imported a module, its result is under
         another key.
         """
-        keys = self._keys
-        old = self.call
-        if not (old.looks_outside or old.awaited_modules):
+        old_call = self.call
+        can_key_change = old_call.looks_outside or old_call.awaited_modules
+        if not can_key_change:
             return False
+
         try:
-            call = yield from complete_key(keys, keys.scheme.call(old.args, old.kwargs))
-            call = yield from repeat_earlier_imports(keys, self._catalog, call)
+            new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
+            new_call = yield from complete_key(self._keys, new_call)
+            new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
         except (UncheckableInput, SerializationError):
             return False
-        call = keys.scheme.in_variant(call, old.variant)
-        if call.key == old.key:
+
+        new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
+        if new_call.key == old_call.key:
             return False
-        self.call = call
+        self.call = new_call
         return True
 
-    def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
-        decorated = self._decorated
+    def _run_function(
+        self, lock_state: LockState, metadata: Metadata | None
+    ) -> Procedure[Storable | Outcome]:
+        """Run the function, and return its result as a `Storable` unless it must stay uncached.
+
+        ``metadata`` is None if the key could not be reserved, or the tags could not be read.
+        """
         call = self.call
-        # Another thread or task may have mutated an argument since the key was derived. For a
-        # default key, `Run.check_inputs` finds that; but a wait for the lock leaves time to undo
-        # it, too.
-        is_checked_later = bool(call.group) and turn.hold is None
-        is_unchanged = is_checked_later or self._keys.scheme.is_unchanged(call)
+        are_inputs_unchanged = self._is_key_still_valid(lock_state)
         run = begin_run(self._keys, call)
-        function = partial(decorated.function, *call.args, **call.kwargs)
+        function = partial(self._decorated.function, *call.args, **call.kwargs)
+
         stopwatch = Stopwatch(is_thorough=call.check_s > NOTICEABLE_CHECK_S)
-        began = monotonic()
-        with turn.running():
+        started_at = monotonic()
+        with lock_state.while_function_runs():
             value = yield from run.compute(Compute(function))
-        cost_s = monotonic() - began
+        cost_s = monotonic() - started_at
         busy_s = stopwatch.busy_s(cost_s)
         call.run_times = cost_s, busy_s
-        if metadata is None:
-            return Outcome(value, Fate.UNPREPARED)
-        if why := objection(decorated, value, is_unchanged):
-            return Outcome(value, Fate.UNSTORED, why)
-        try:
-            after = yield from self._after(run)
-            (trace,) = yield from run.build_traces(after, value)
-        except TierclusterError as error:
-            return decorated.results.failed(value, error)
-        if self._mode == switches.ON:
-            yield from decorated.misses.note_run([call], cost_s)
-        return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
-    def _after(self, run: Run) -> Procedure[Call]:
+        if metadata is None:
+            return Outcome(value, Status.UNPREPARED)
+        reason = reason_not_to_store(self._decorated, value, are_inputs_unchanged)
+        if reason is not None:
+            return Outcome(value, Status.NOT_STORED, reason)
+
+        # Collect the files and variables that the function has used, for later hits to check.
+        try:
+            call_after_run = yield from self._check_inputs_after_run(run)
+            (trace,) = yield from run.build_traces(call_after_run, value)
+        except TierclusterError as error:
+            return self._context.report_not_stored(value, error)
+
+        if self._mode == switches.ON:
+            yield from self._decorated.costly_misses.warn_if_recomputed([call], cost_s)
+        metadata = metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace)
+        return Storable(value, call_after_run, metadata)
+
+    def _is_key_still_valid(self, lock_state: LockState) -> bool:
+        """Return False if another thread or task has changed an argument since the key was derived.
+
+        A default key is checked after the run anyway. That suffices unless we have waited for the
+        lock, which leaves time for a change to be made before the run and undone during it.
+        """
+        has_default_key = bool(self.call.group)
+        if has_default_key and lock_state.hold is None:
+            return True
+        return self._keys.scheme.is_unchanged(self.call)
+
+    def _check_inputs_after_run(self, run: Run) -> Procedure[Call]:
+        """Return the call with its final key, which covers any modules that the run imported."""
         try:
             return (yield from run.check_inputs())
         except ImportedLate as late:
@@ -828,9 +1044,9 @@ class CallLoader:
             return (yield from run.add_late_imports_to_key(late))
 
 
-def _fail_run(step: Compute) -> Procedure[Any]:
+def _fail_instead_of_running(step: Compute) -> Procedure[Any]:
     """Act as if the function had raised, so that the call gives up its claims."""
-    if type(step) is Compute:  # and not our own work on files
+    if type(step) is Compute:  # subclasses are this library's own work on files
         raise FunctionFailed
     return (yield step)
 
@@ -839,21 +1055,22 @@ def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
 
 
-def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
-    """Return why a result must not be stored; empty if it may be.
+def reason_not_to_store(decorated: Decorated, value: Any, are_inputs_unchanged: bool) -> str | None:
+    """Return why a function's result must not be stored; None if it may be.
 
     Args:
         decorated: The function and its options.
         value: The result.
-        is_unchanged: Whether the key still described the inputs when the function began.
+        are_inputs_unchanged: Whether the key still described the inputs when the function began.
     """
     if inspect.iscoroutine(value):
         remedy = "Put the decorator directly on the async def"
         caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
-        decorated.results.keys.caveats.add(caveat)
+        decorated.context.keys.caveats.add(caveat)
         return "it returns a coroutine"
-    if not is_unchanged:
+
+    if not are_inputs_unchanged:
         return "its inputs changed after its key was derived"
     if not decorated.caching.allows(value):
         return "unless= or cache_none= has left its result out"
-    return ""
+    return None

@@ -1,4 +1,4 @@
-"""Claims, by which a result is stored only if its key has not changed since the function began.
+"""A *claim* reserves a key while its result is computed, so that an invalidation is not undone.
 
 Before computing, a caller *claims* the key: it notes the version of the key's entry, and if there
 is no entry, adds a placeholder that reads as a miss. The result is stored by compare-and-set on
@@ -12,10 +12,12 @@ With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the
 in any other way. Callers that miss at the same time share one claim. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    NONE --fetch, take--> ASKED --our placeholder was stored--> OWN -----store--> STORED or BROKEN
-                            |                                    '--withdraw----> NONE
-                            |----`take` finds an entry--------> SHARED --store--> STORED or BROKEN
-                            '----anything else----------------> NONE
+    UNCLAIMED --fetch, take--> REQUESTED --our placeholder was stored--> OWNED
+                                   |-----`take` finds an entry---------> SHARED
+                                   '-----anything else-----------------> UNCLAIMED
+
+    OWNED or SHARED --store--> STORED or REJECTED
+    OWNED --withdraw--> UNCLAIMED
 
 Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
 as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`).
@@ -69,15 +71,16 @@ _FLAGS = bytes((ENVELOPE,))
 class State(Enum):
     """The state of a claim; see the diagram in the module's docstring."""
 
-    NONE = auto()
-    ASKED = auto()  # our placeholder may have been stored
-    OWN = auto()  # the claimed entry is our placeholder, so we must remove it
+    UNCLAIMED = auto()
+    REQUESTED = auto()  # our placeholder may have been stored
+    OWNED = auto()  # the claimed entry is our placeholder, so we must remove it
     SHARED = auto()  # it is another caller's placeholder, or an earlier result
     STORED = auto()  # our result has replaced the claimed entry
-    BROKEN = auto()  # our result was refused, because the key had changed
+    REJECTED = auto()  # our result was refused, because the key had changed
 
 
-_TAKEN = (State.OWN, State.SHARED)
+_TAKEN = (State.OWNED, State.SHARED)
+_MAY_HAVE_PLACEHOLDER = (State.REQUESTED, State.OWNED)
 
 
 class Claim:
@@ -91,7 +94,7 @@ class Claim:
         is_contended: Whether the shared entry is the placeholder of another caller.
     """
 
-    state = State.NONE
+    state = State.UNCLAIMED
     version = 0
     store_id: Hashable = None
     has_failed = False
@@ -104,8 +107,9 @@ class Claim:
         self.token = chance.getrandbits(63) or 1
 
     @property
-    def is_own(self) -> bool:
-        return self.state is State.OWN
+    def is_owned(self) -> bool:
+        """Whether the key holds our own placeholder."""
+        return self.state is State.OWNED
 
     @property
     def is_taken(self) -> bool:
@@ -113,47 +117,50 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Read the key like `Api.fetch`, and reserve it with a placeholder in the same request.
+        """Read the key like `Api.fetch`. On a miss, the same request stores our placeholder.
 
-        The store adds the placeholder only if it has no entry for the call, under this key or under
-        a variant (the same key with another last digit).
+        The store adds the placeholder only if the call has no result at all, not even for other
+        input files.
         """
         read.claim = self.token
-        self.state = State.ASKED
+        self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
-        except (GeneratorExit, TierclusterError):  # a further request would fail, too
+        except (GeneratorExit, TierclusterError):
+            # No request can be sent now, or it would fail too. Any placeholder is left to expire.
             self.has_failed = True
             raise
         except BaseException:
-            # Only briefly: the caller may have given up because the cluster does not answer.
+            # The caller was interrupted, perhaps because the cluster hangs. So try only briefly.
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
-            self.state = State.NONE
-            if read.claimed:
-                _note_placeholders([self], read, [read.claimed])
+            self.state = State.UNCLAIMED
+            if read.claimed:  # this is the version of the new placeholder
+                _record_placeholder_versions([self], read, [read.claimed])
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead; False if that fails, or the old claim was no longer intact.
 
         The new claim is made before the old one is checked, so no invalidation falls between.
         """
-        old = DeleteOp((self.encoded_key,), self.version)
+        delete_old_if_unchanged = DeleteOp((self.encoded_key,), self.version)
+
         self.key = key
         self.encoded_key = self._api.space.encode_key(key)
-        self.state = State.NONE
+        self.state = State.UNCLAIMED
         yield from take(self._api, [self], is_exclusive=is_exclusive)
-        yield old
-        return self.is_taken and old.found[0]
+
+        yield delete_old_if_unchanged
+        return self.is_taken and delete_old_if_unchanged.found[0]
 
 
-def in_portions(items: Sequence[T]) -> list[Sequence[T]]:
+def in_chunks(items: Sequence[T]) -> list[Sequence[T]]:
     """Split items into slices of at most `MAX_BULK_KEYS`, the limit of one bulk operation."""
-    return [items[at : at + MAX_BULK_KEYS] for at in range(0, len(items), MAX_BULK_KEYS)]
+    return [items[start : start + MAX_BULK_KEYS] for start in range(0, len(items), MAX_BULK_KEYS)]
 
 
-def _having(state: State, claims: Sequence[Claim]) -> list[Claim]:
+def _in_state(state: State, claims: Sequence[Claim]) -> list[Claim]:
     return [claim for claim in claims if claim.state is state]
 
 
@@ -181,59 +188,84 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
         is_exclusive: The caller holds the single-flight lock, and the key has missed under that
             lock.
     """
-    for portion in in_portions(_having(State.NONE, claims)):
-        _set_state(State.ASKED, portion)
-        yield from api.best_effort(with_one_timeout(_take(api, portion, is_exclusive)), None)
-        _set_state(State.NONE, _having(State.ASKED, portion))
+    for chunk in in_chunks(_in_state(State.UNCLAIMED, claims)):
+        _set_state(State.REQUESTED, chunk)
+        taking = with_one_timeout(_take_requested(api, chunk, is_exclusive=is_exclusive))
+        yield from api.best_effort(taking, fallback=None)
+
+        unsuccessful = _in_state(State.REQUESTED, chunk)
+        _set_state(State.UNCLAIMED, unsuccessful)
 
 
-def _take(api: Api, claims: Sequence[Claim], is_exclusive: bool) -> Procedure[None]:
-    claim_entries = _claim_dead_entries if is_exclusive else _share_entries
-    for _ in range(CLAIM_TRIES):
-        if claims := _having(State.ASKED, claims):
-            yield from _put(Mode.ADD, claims)
-        if claims := _having(State.ASKED, claims):
-            yield from claim_entries(api, claims)
+def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
+    """Claim each key with a new placeholder, or else by the version of its existing entry.
 
-
-def take_spares(api: Api, spares: Sequence[Claim]) -> Procedure[None]:
-    """Reserve an unused alternative key for each of these claims, ignoring cluster errors.
-
-    The alternatives are the key's variants, which differ only in the last digit. Each claim is
-    updated to refer to its new key.
+    An existing entry may be deleted between those two steps, so they are tried several times.
     """
-    for portion in in_portions(spares):
-        with suppress(TierclusterError):
-            yield from with_one_timeout(_take_spares(api, portion))
-
-
-def _take_spares(api: Api, spares: Sequence[Claim]) -> Procedure[None]:
     for _ in range(CLAIM_TRIES):
-        yield (peek := PeekOp([key for own in _keys_of(spares) for key in variant_keys(own)]))
-        versions = dict(zip(peek.keys, peek.versions, strict=True))
-        for spare in spares:
-            if free := [key for key in variant_keys(spare.encoded_key) if not versions[key]]:
-                spare.encoded_key = free[0]
-                spare.key = api.space.text(free[0])
-                spare.state = State.ASKED
-        if asked := _having(State.ASKED, spares):
-            yield from _put(Mode.ADD, asked)
-        if not (spares := _having(State.ASKED, spares)):
+        pending = _in_state(State.REQUESTED, claims)
+        if not pending:
             return
-        _set_state(State.NONE, spares)
+        yield from _write_placeholders(Mode.ADD, pending)
+
+        with_existing_entry = _in_state(State.REQUESTED, pending)
+        if not with_existing_entry:
+            return
+        if is_exclusive:
+            yield from _claim_unusable_entries(with_existing_entry)
+        else:
+            yield from _share_existing_entries(api, with_existing_entry)
 
 
-def intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
+def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Move each claim to an unused variant of its key, and take it. Cluster errors are ignored."""
+    for chunk in in_chunks(claims):
+        with suppress(TierclusterError):
+            yield from with_one_timeout(_take_free_variants(api, chunk))
+
+
+def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Store a placeholder for each claim under one of the unused keys that its call can have."""
+    for _ in range(CLAIM_TRIES):
+        yield from _request_free_variants(api, claims)
+        requested = _in_state(State.REQUESTED, claims)
+        if requested:
+            yield from _write_placeholders(Mode.ADD, requested)
+
+        # Try again for the claims whose free key another caller has taken first.
+        claims = _in_state(State.REQUESTED, claims)
+        if not claims:
+            return
+        _set_state(State.UNCLAIMED, claims)
+
+
+def _request_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Point each claim at the first unused key of its call, if there is one."""
+    peek = PeekOp([key for claim in claims for key in variant_keys(claim.encoded_key)])
+    yield peek
+    used_keys = {key for key, version in zip(peek.keys, peek.versions, strict=True) if version}
+
+    for claim in claims:
+        free_keys = [key for key in variant_keys(claim.encoded_key) if key not in used_keys]
+        if free_keys:
+            claim.encoded_key = free_keys[0]
+            claim.key = api.space.text(free_keys[0])
+            claim.state = State.REQUESTED
+
+
+def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
     """Return the claims whose entries are still unchanged."""
-    found = set[Claim]()
-    for portion in in_portions(claims):
-        yield (peek := PeekOp(_keys_of(portion)))
-        pairs = zip(portion, peek.versions, strict=True)
-        found.update(claim for claim, version in pairs if claim.version == version)
-    return found
+    intact = set[Claim]()
+    for chunk in in_chunks(claims):
+        peek = PeekOp(_keys_of(chunk))
+        yield peek
+        for claim, current_version in zip(chunk, peek.versions, strict=True):
+            if claim.version == current_version:
+                intact.add(claim)
+    return intact
 
 
-def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
+def _build_placeholder_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
     placeholders = [claim_placeholder(claim.token) for claim in claims]
     write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
@@ -241,77 +273,86 @@ def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) ->
     return write
 
 
-def _put(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+def _write_placeholders(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
     """Write the placeholders that reserve these keys, by add or compare-and-set (``mode``).
 
-    A claim whose conditional write is refused stays in the state ASKED.
+    A claim whose conditional write is refused stays in the state REQUESTED.
     """
-    put = _write_of_placeholders(mode, claims, CLAIM_S)
+    write = _build_placeholder_write(mode, claims, CLAIM_S)
     try:
-        yield put
-    finally:  # one owner's failure does not undo what the others have acknowledged
-        _note_placeholders(claims, put, put.versions)
+        yield write
+    finally:  # one node's failure does not undo what the others have acknowledged
+        _record_placeholder_versions(claims, write, write.versions)
 
 
-def _note_placeholders(claims: Sequence[Claim], answer: Operation, versions: Sequence[int]) -> None:
-    """Note each placeholder's version: 0 if it was refused, UNSTORED if there was no room."""
+def _record_placeholder_versions(
+    claims: Sequence[Claim], operation: Operation, versions: Sequence[int]
+) -> None:
+    """Update claims from their placeholders' versions: 0 if refused, UNSTORED for lack of room."""
     for claim, version in zip(claims, versions, strict=True):
-        claim.store_id = answer.store_id
+        claim.store_id = operation.store_id
         if version == UNSTORED:
-            claim.state = State.NONE
+            claim.state = State.UNCLAIMED
         elif version:
             claim.version = version
-            claim.state = State.OWN
+            claim.state = State.OWNED
 
 
-def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Record the version of each key's existing entry, for a later compare-and-set of the result.
+def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Claim keys by noting the versions of their existing entries, for a later compare-and-set."""
+    peek = PeekOp(_keys_of(claims), with_heads=True)
+    yield peek
 
-    The entry is kept even if it reads as a miss. The exception is the manifest (list of parts) of
-    an evicted large result, which its node keeps for only a day. If that may expire during the
-    computation, a placeholder replaces it.
-    """
-    yield (peek := PeekOp(_keys_of(claims), with_heads=True))
     evicted = []
-    for at, claim in enumerate(claims):
-        may_expire = is_manifest(peek.heads[at], peek.flags[at]) and not _is_lasting(peek.ttls[at])
-        if may_expire and not (yield from api.exists(claim.key)):
+    for index, claim in enumerate(claims):
+        header = peek.heads[index]
+        flags = peek.flags[index]
+
+        # An evicted large result leaves its manifest behind for a day. If that expired during the
+        # computation, the compare-and-set would fail, so such an entry is handled separately.
+        is_expiring_manifest = is_manifest(header, flags) and not _outlasts_run(peek.ttls[index])
+        if is_expiring_manifest and not (yield from api.exists(claim.key)):
             evicted.append(claim)
-        elif peek.versions[at]:
-            claim.version = peek.versions[at]
-            claim.is_contended = is_claim(peek.heads[at], peek.flags[at])
+        elif peek.versions[index]:
+            claim.version = peek.versions[index]
+            claim.is_contended = is_claim(header, flags)
             claim.state = State.SHARED
+
     if evicted:
-        yield from _claim_dead_entries(api, evicted)
+        yield from _claim_unusable_entries(evicted)
 
 
-def _claim_dead_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
     """Claim keys whose entries have just read as misses, such as results with an invalidated tag.
 
-    If such an entry could expire during a long computation and make our compare-and-set fail, our
-    placeholder replaces it. Any other is shared: a result may be readable for other clients, and a
-    placeholder's caller may have lost only the lock, and would then finish before us.
+    Such an entry stays in place if possible, because other clients may still be able to use it. But
+    if it could expire during our computation, storing the result by compare-and-set would fail. So
+    our placeholder replaces it.
     """
-    yield (read := GetOp(_keys_of(claims), meta=True))
-    replaced = []
-    for at, claim in enumerate(claims):
-        if (found := read.found(at)) is None:
+    read = GetOp(_keys_of(claims), meta=True)
+    yield read
+
+    to_replace = []
+    for index, claim in enumerate(claims):
+        entry = read.found(index)
+        if entry is None:
             continue
-        claim.version = found.version
-        outlasts_claim = found.ttl is None or found.ttl >= CLAIM_S
-        if outlasts_claim or (_is_lasting(found.ttl) and is_claim(found.data, found.flags)):
+        claim.version = entry.version
+
+        outlasts_placeholder = entry.ttl is None or entry.ttl >= CLAIM_S
+        # Its caller may have lost only the lock, and would then finish before us.
+        is_recent_placeholder = _outlasts_run(entry.ttl) and is_claim(entry.data, entry.flags)
+        if outlasts_placeholder or is_recent_placeholder:
             claim.state = State.SHARED
         else:
-            replaced.append(claim)
-    if replaced:
-        yield from _put(Mode.CAS, replaced)
+            to_replace.append(claim)
+
+    if to_replace:
+        yield from _write_placeholders(Mode.CAS, to_replace)
 
 
-def _is_lasting(ttl_s: float | None) -> bool:
-    """Return whether an entry with this remaining TTL can be expected to outlast a computation.
-
-    If it expired earlier, the compare-and-set that stores the result would fail.
-    """
+def _outlasts_run(ttl_s: float | None) -> bool:
+    """Return whether an entry with this remaining TTL can be expected to outlast a computation."""
     return ttl_s is None or ttl_s > CLAIM_S / 2
 
 
@@ -327,39 +368,49 @@ class Entry(NamedTuple):
     record: Attachment
 
 
-def in_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
-    """Yield the positions of the entries for each call of `store`. Large ones go last, alone."""
-    large = []
+def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
+    """Split entries into groups that each fit into one request, and yield their indexes.
+
+    Each large entry gets a request of its own, after all the others.
+    """
+    large_indexes = []
     request: list[int] = []
-    size_bytes = attached_bytes = 0
-    for at, (_, data, _, record) in enumerate(entries):
-        if isinstance(data, Large):
-            large.append([at])
+    data_bytes = 0
+    record_bytes = 0
+
+    for index, entry in enumerate(entries):
+        if isinstance(entry.data, Large):
+            large_indexes.append(index)
             continue
-        request.append(at)
-        size_bytes += len(data)
-        attached_bytes += len(record.value)
-        is_full = size_bytes >= MAX_VALUE_BYTES or attached_bytes >= MAX_ATTACHED_BYTES
+
+        request.append(index)
+        data_bytes += len(entry.data)
+        record_bytes += len(entry.record.value)
+
+        is_full = data_bytes >= MAX_VALUE_BYTES or record_bytes >= MAX_ATTACHED_BYTES
         if is_full or len(request) == MAX_BULK_KEYS:
             yield request
             request = []
-            size_bytes = attached_bytes = 0
+            data_bytes = 0
+            record_bytes = 0
+
     if request:
         yield request
-    yield from large
+    for index in large_indexes:
+        yield [index]
 
 
 def store(
     api: Api, entries: Sequence[Entry], ttl_s: float | None, cost_s: float = 0.0
 ) -> Procedure[None]:
-    """Store the entries of one request, which leaves each claim STORED or BROKEN.
+    """Store the entries of one request, which leaves each claim STORED or REJECTED.
 
     After an error, this may be repeated for the claims that are still taken, because it cannot
     overwrite a newer value.
 
     Args:
         api: The client's operations.
-        entries: One group from `in_requests`.
+        entries: One group from `group_into_requests`.
         ttl_s: The TTL of the results.
         cost_s: The time that each result took to compute.
 
@@ -367,28 +418,38 @@ def store(
         Unavailable: The store has no room, or cannot be reached.
     """
     claim, data, flags, record = entries[0]
-    if isinstance(data, Large):
-        version = yield from api.store_large_once(
-            Mode.CAS, claim.encoded_key, data, flags, ttl_s, claim.version, record
-        )
-        claim.state = State.STORED if version else State.BROKEN
+    if not isinstance(data, Large):
+        yield from _store_small(entries, ttl_s, cost_s)
         return
-    claims, datas, each_flags, records = zip(*entries, strict=True)
-    write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(each_flags), ttl_s)
+
+    version = yield from api.store_large_once(
+        Mode.CAS, claim.encoded_key, data, flags, ttl_s, expected=claim.version, attachment=record
+    )
+    claim.state = State.STORED if version else State.REJECTED
+
+
+def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -> Procedure[None]:
+    """Store results in one request, each only if its key still has the version that was claimed."""
+    claims, datas, flags, records = zip(*entries, strict=True)
+    write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.attachments = records
     write.cost_s = cost_s
     write.is_fill = True
-    is_answered = False
+
+    have_all_nodes_answered = False
     try:
         yield write
-        is_answered = True
-    finally:  # as in `_put`
-        for claim, version in zip(claims, write.versions, strict=True):
-            if version not in (0, UNSTORED):
+        have_all_nodes_answered = True
+    finally:
+        # Even if one node fails, the others may have stored their entries. A version of 0 means
+        # "rejected" only if the node has answered.
+        for claim, new_version in zip(claims, write.versions, strict=True):
+            if new_version not in (0, UNSTORED):
                 claim.state = State.STORED
-            elif is_answered and not version:
-                claim.state = State.BROKEN
+            elif new_version == 0 and have_all_nodes_answered:
+                claim.state = State.REJECTED
+
     if UNSTORED in write.versions:
         raise Unavailable(NO_ROOM)
 
@@ -396,8 +457,8 @@ def store(
 # --- withdrawing claims ---------------------------------------------------------------------------
 
 
-def withdrawn_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Procedure[T]:
-    """Run a procedure, and `withdraw` if it raises."""
+def withdraw_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Procedure[T]:
+    """Run a procedure, and `withdraw` the claims if it raises."""
     try:
         return (yield from procedure)
     except GeneratorExit:  # no further steps will be run
@@ -412,22 +473,27 @@ def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
 
     The store's errors are ignored, so that they cannot hide the function's result or exception.
     """
-    ours = (State.ASKED, State.OWN)
-    for portion in in_portions([claim for claim in claims if claim.state in ours]):
+    ours = [claim for claim in claims if claim.state in _MAY_HAVE_PLACEHOLDER]
+    for chunk in in_chunks(ours):
         with suppress(TierclusterError):  # the claims will expire
-            yield from with_one_timeout(_withdraw(portion))
-        _set_state(State.NONE, portion)
+            yield from with_one_timeout(_remove_placeholders(chunk))
+        _set_state(State.UNCLAIMED, chunk)
 
 
-def _withdraw(claims: Sequence[Claim]) -> Procedure[None]:
+def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
     """Remove the placeholders by their versions, so that the results of other callers stay."""
-    if interrupted := _having(State.ASKED, claims):
-        yield (peek := PeekOp(_keys_of(interrupted), with_heads=True))
-        for claim, head, version in zip(interrupted, peek.heads, peek.versions, strict=True):
-            if head == claim_placeholder(claim.token):
+    # If a request was interrupted, find out whether it has stored its placeholder.
+    interrupted = _in_state(State.REQUESTED, claims)
+    if interrupted:
+        peek = PeekOp(_keys_of(interrupted), with_heads=True)
+        yield peek
+        for claim, header, version in zip(interrupted, peek.heads, peek.versions, strict=True):
+            if header == claim_placeholder(claim.token):
                 claim.version = version
-                claim.state = State.OWN
-    if own := _having(State.OWN, claims):
-        # Make them expire at once. A delete names only one version, and is a change of the key, for
-        # which a node gives up the ledger of a failing disk.
-        yield _write_of_placeholders(Mode.CAS, own, 0.0)
+                claim.state = State.OWNED
+
+    # Let the placeholders expire instead of deleting them. A delete can check only one version, and
+    # would make a node whose disk is failing discard the persistent entries on that disk.
+    owned = _in_state(State.OWNED, claims)
+    if owned:
+        yield _build_placeholder_write(Mode.CAS, owned, ttl_s=0.0)

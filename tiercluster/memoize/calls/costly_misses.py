@@ -16,13 +16,13 @@ from tiercluster.memoize.keys.default_keys import VERSION_LABEL, Call, listed
 from tiercluster.operations.steps import Procedure, with_one_timeout
 
 from .explanations import Explainer
-from .variants import PRECIOUS_S
+from .variants import LONG_RUN_S
 
 # The reason is sought after the first N costly runs of a code version, then after every Nth,
 # and always for a call that is known to have had a result.
 MAX_SEARCHES: Final = 16
 
-_WHAT = "was computed again after a change of {}"
+_WARNING = "was computed again after a change of {}"
 _REMEDY = "If that cannot affect the result, use it only outside the function"
 
 
@@ -32,34 +32,55 @@ class CostlyMisses:
     def __init__(self, explainer: Explainer, caveats: Caveats) -> None:
         self._explainer = explainer
         self._caveats = caveats
-        self._version = ""
-        self._runs = 0  # the number of costly runs of that code version
-        self._has_told = False
+        self._version: str | None = None
+        self._costly_runs = 0  # of that code version
+        self._has_warned = False
 
-    def note_run(self, calls: Sequence[Call], cost_s: float, total: int = 1) -> Procedure[None]:
-        """Say why these calls have missed, if that was costly and an input has changed.
+    def warn_if_recomputed(
+        self, calls: Sequence[Call], cost_s: float, total_missing: int = 1
+    ) -> Procedure[None]:
+        """After a long run, warn if the calls have missed because one of their inputs changed.
 
         Args:
             calls: A single call, or the items of a batch.
-            cost_s: What each has taken to compute.
-            total: The number of items that the whole call is missing.
+            cost_s: The time that each of them took to compute.
+            total_missing: The number of uncached items in the user's whole call.
         """
-        if cost_s * total < PRECIOUS_S or self._has_told:
+        if cost_s * total_missing < LONG_RUN_S or self._has_warned:
             return
-        self._runs = self._runs + 1 if calls[0].version == self._version else 1
-        self._version = calls[0].version
-        known = [call for call in calls if call.has_unusable]
-        if known or self._runs <= MAX_SEARCHES or self._runs % MAX_SEARCHES == 0:
-            # In an outage this shuts the gate, so that the write does not wait as well.
-            with suppress(TierclusterError):
-                yield from with_one_timeout(self._search(known or calls, PRECIOUS_S / total))
+        self._count_costly_run(calls[0].version)
 
-    def _search(self, calls: Sequence[Call], least_cost_s: float) -> Procedure[None]:
-        """Find the changed input, and warn. Try three items of a batch, since some may be new."""
-        for call in dict.fromkeys((calls[0], calls[len(calls) // 2], calls[-1])):
-            changed = yield from self._explainer.changes(call, least_cost_s)
-            if changed and VERSION_LABEL not in changed:  # a new version asks for new results
-                self._has_told = True
-                if self._caveats.is_new(_WHAT):
-                    self._caveats.warn(Caveat(_WHAT, listed(changed), _REMEDY))
+        # A search takes several requests, so it is rationed unless it is sure to find something.
+        calls_with_old_results = [call for call in calls if call.has_unusable]
+        if not calls_with_old_results and not self._is_search_due():
+            return
+
+        suspects = calls_with_old_results or calls
+        search = self._warn_about_changed_input(suspects, min_cost_s=LONG_RUN_S / total_missing)
+        with suppress(TierclusterError):
+            yield from with_one_timeout(search)
+
+    def _count_costly_run(self, version: str) -> None:
+        if version != self._version:
+            self._version = version
+            self._costly_runs = 0
+        self._costly_runs += 1
+
+    def _is_search_due(self) -> bool:
+        return self._costly_runs <= MAX_SEARCHES or self._costly_runs % MAX_SEARCHES == 0
+
+    def _warn_about_changed_input(
+        self, calls: Sequence[Call], min_cost_s: float
+    ) -> Procedure[None]:
+        """Find an input that has changed since one of these calls had a result, and warn."""
+        # Try the first, middle and last items of a batch, since some items may simply be new.
+        sample = dict.fromkeys([calls[0], calls[len(calls) // 2], calls[-1]])
+
+        for call in sample:
+            changed = yield from self._explainer.find_changes_since_result(call, min_cost_s)
+            # By changing ``version=``, the user has asked for new results.
+            if changed and VERSION_LABEL not in changed:
+                self._has_warned = True
+                if self._caveats.is_first_mention(_WARNING):
+                    self._caveats.warn(Caveat(_WARNING, listed(changed), _REMEDY))
                 return

@@ -1,30 +1,22 @@
-"""Why a call misses: the records of a function's results, and their comparison with a call."""
+"""Explains why a call hits or misses, by comparing it with the records of earlier results."""
 
 from __future__ import annotations
 
-import re
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from enum import Enum
-from functools import lru_cache, partial
-from pathlib import PurePath
-from types import FunctionType
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
-from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
-from tiercluster.memoize.catalog.reports import Explanation, Reason, escape_unprintable
+from tiercluster.memoize.catalog.records import Digests, Record
+from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
-from tiercluster.memoize.hashing.columns import SCALARS
-from tiercluster.memoize.hashing.secrets import reveals_secret
 from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
-from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
@@ -33,34 +25,16 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
-from tiercluster.values.classes import module_of
-from tiercluster.values.keys import Key, decode_text, encode_key
+from tiercluster.values.keys import Key, encode_key
+from tiercluster.values.result_keys import with_variant
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
-from tiercluster.values.shapes import LIBRARIES
 
-from . import variants
+from .variants import read_stored_variants
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
-MAX_PREVIEW_CHARS: Final = 120
-MAX_VALUE_CHARS: Final = 32
-MAX_PREVIEW_ITEMS: Final = 4
 
 _NO_TOKENS = in_envelope(b"", RAW, Metadata())
-_SECRET_NAME = lazy_pattern(
-    r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
-    r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
-    re.I,
-)
-# In a URL, a connection string or a header.
-_SECRET_TEXT = lazy_pattern(
-    r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
-    r"|^[\w.-]+[:/](?!//)\S+@|(?<=Token )\S+$"
-    # Tokens that their issuers mark: OpenAI, Stripe, GitHub, Hugging Face, Slack, AWS, Google, JWT.
-    r"|\b(?-i:sk[-_]|gh[pousr]_|github_pat_|hf_|xox\w-|A[KS]IA|AIza|eyJ)[\w-]{12}.*"
-    r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
-    re.I | re.S,
-)
 
 
 class Hit(NamedTuple):
@@ -78,317 +52,356 @@ class Explainer:
         self._api = api
         self._keys = keys
         self.catalog = Catalog(api, keys.prefix)
-        self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
-        self._unstored = Recent[Key, str](MAX_COMPARED)  # why each result was not stored
+        self._recent_records: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan per miss
+        # By the key of the call's first variant; None once a result was stored after all.
+        self._not_stored_reasons = Recent[Key, str | None](MAX_COMPARED)
 
-    def note_unstored(self, call: Call, why: str) -> None:
+    # --- recording results ------------------------------------------------------------------------
+
+    def remember_not_stored(self, call: Call, why: str) -> None:
         """Remember why the result of a call was not stored.
 
         The reason stays in this process: a record would cost a write at each call of such a
         function.
         """
-        self._unstored.put(self._keys.scheme.in_variant(call, 0).key, why)
+        self._not_stored_reasons.put(self._first_variant_key(call), why)
 
-    def record_of(
-        self, call: Call, arguments: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
+    def _first_variant_key(self, call: Call) -> Key:
+        return self._keys.scheme.in_variant(call, 0).key
+
+    def build_record(
+        self, call: Call, preview: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
     ) -> Record:
-        """Build the catalog record of a result.
+        """Build the record that describes a result in listings and explanations.
 
         Call this before the result is written, so that it never seems to have expired too early.
         """
-        tokens = in_envelope(b"", RAW, Metadata(metadata.tokens)) if metadata.tokens else _NO_TOKENS
+        if metadata.tokens:
+            tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
+        else:
+            tag_tokens = _NO_TOKENS
+
         return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
             key=encode_key(call.key),
             version=call.version,
-            arguments=arguments,
+            arguments=preview,
             size_bytes=size_bytes,
             stored_at=time.time(),
             cost_s=metadata.cost_s,
             ttl_s=ttl_s,
-            tokens=tokens,
+            tokens=tag_tokens,
             inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
         )
 
-    def note_stored(
-        self, records: Mapping[Key, Record], symbols: dict[str, bytes], flags: int
+    def remember_stored(
+        self, records: Mapping[Key, Record], symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
         """Remember stored results for later explanations, and add their version to the catalog.
 
         Args:
             records: The records by their results' keys, all of one code version.
-            symbols: The fingerprints of that version's code and globals, by label.
+            symbols: The hashes of that version's code and globals, by label.
             flags: The flags of the results' entries.
         """
-        self._recent.extend(records.values())
-        firsts = (f"{key[:-1]!s}0" if records[key].version else key for key in records)
-        for key in filter(self._unstored.get, firsts):
-            self._unstored.put(key, "")
-        return self.catalog.add_version(next(iter(records.values())), symbols, flags)
+        self._recent_records.extend(records.values())
 
-    def _outdated(self, call: Call, entry: Envelope) -> Procedure[list[str]]:
-        """Return the labels of the traced inputs that have changed since a result was stored."""
-        if not entry.metadata.trace:
-            return []
-        if (trace := unpack_trace(entry.metadata.trace)) is None:
-            return ["the format of its trace"]
-        check = partial(self._trust.objections, call, entry.metadata.trace, trace)
-        objections: list[str] = yield FileWork(check)
-        return objections
+        # Forget why an earlier result of the same call was not stored.
+        for key, record in records.items():
+            first_variant_key = with_variant(str(key), 0) if record.version else key
+            if self._not_stored_reasons.get(first_variant_key):
+                self._not_stored_reasons.put(first_variant_key, None)
+
+        any_record = next(iter(records.values()))
+        return self.catalog.add_version(any_record, symbols, flags)
+
+    # --- hits -------------------------------------------------------------------------------------
+
+    def explanation(
+        self, reason: Reason, detail: str = "", changed: Sequence[str] = ()
+    ) -> Explanation:
+        """Build an `Explanation` for this function."""
+        return Explanation(self._keys.name, reason, detail, tuple(changed))
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        if (hit := (yield from self.hit_of(call))) is None:
-            return (yield from self.miss(call))
+        """Say whether a call would hit, and why not."""
+        hit = yield from self.find_hit(call)
+        if hit is None:
+            return (yield from self.explain_miss(call))
         record = yield from self.catalog.read_record(hit.key)
         age = f"computed {short_time(record.age_s)} ago" if record else ""
-        return self.said_of_hits(age, [hit])
+        return self.explain_hits([hit], detail=age)
 
-    def hit_of(self, call: Call) -> Procedure[Hit | None]:
-        """Return the variant that the call would hit; None if it would miss."""
-        for encoded_key, entry in (yield from self._entries(call)).items():
-            if (yield from self._would_hit(call, encoded_key, entry)):
-                # The call itself must find this variant, too.
-                own_key = self._api.space.encode_key(call.key)
-                self._keys.scheme.has_outdated |= encoded_key != own_key
-                trace = unpack_trace(entry.metadata.trace) or Trace()
-                changed = self._keys.advisories.changed(trace.advisories, call)
-                return Hit(self._api.space.text(encoded_key), changed)
+    def find_hit(self, call: Call) -> Procedure[Hit | None]:
+        """Return the stored result that the call would get; None if it would miss."""
+        entries = yield from self._read_stored_results(call)
+        for encoded_key, entry in entries.items():
+            is_usable = yield from self._is_usable(call, encoded_key, entry)
+            if not is_usable:
+                continue
+
+            # If the result is under one of the call's other keys, make real calls look there too.
+            if encoded_key != self._api.space.encode_key(call.key):
+                self._keys.scheme.has_outdated = True
+
+            trace = unpack_trace(entry.metadata.trace) or Trace()
+            changed = self._keys.advisories.changed(trace.advisories, call)
+            return Hit(self._api.space.text(encoded_key), changed)
         return None
 
-    def said_of_hits(self, detail: str, hits: Iterable[Hit]) -> Explanation:
+    def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
         """Explain a call that would hit, with the libraries and secrets that have changed since."""
-        advisories = dict.fromkeys(advisory for hit in hits for advisory in hit.changed)
-        changes = [advisory.change for advisory in advisories]
-        since = f"before a change of the {listed(changes)}" if changes else ""
-        return self.said("hit", ", ".join(filter(None, (detail, since))), changes)
+        changed_inputs = dict.fromkeys(changed for hit in hits for changed in hit.changed)
+        changes = [changed.change for changed in changed_inputs]
 
-    def _entries(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
+        details = [detail] if detail else []
+        if changes:
+            details.append(f"before a change of the {listed(changes)}")
+        return self.explanation("hit", ", ".join(details), changes)
+
+    def _read_stored_results(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
         """Return the stored variants of a call by their encoded keys, newest first."""
         encoded_key = self._api.space.encode_key(call.key)
         if not self._keys.scheme.has_variants:
             entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
             return {encoded_key: entry} if entry else {}
-        stored = yield from variants.survey(self._api, [encoded_key])
-        newest_first = sorted(stored, key=lambda key: -stored[key].version)
+
+        stored = yield from read_stored_variants(self._api, [encoded_key])
+        newest_first = sorted(stored, key=lambda key: stored[key].version, reverse=True)
         return {key: stored[key].entry for key in newest_first}
 
-    def _fewest_changes(self, call: Call, entries: Iterable[Envelope]) -> Procedure[list[str]]:
-        changes = []
-        for entry in entries:
-            changes.append((yield from self._outdated(call, entry)))
-        return min(changes, key=len, default=[])
-
-    def _would_hit(self, call: Call, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
-        """Return whether a stored result is up to date and can be loaded.
-
-        A large result is downloaded for this only if it is a pickle.
-        """
-        if (yield from self._outdated(call, entry)):
+    def _is_usable(self, call: Call, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
+        """Return whether a stored result is up to date and can be loaded in this process."""
+        changed_inputs = yield from self._find_changed_inputs(call, entry)
+        if changed_inputs:
             return False
-        if not isinstance(self._api.values, ResultCodec):
+
+        may_be_pickled = isinstance(self._api.values, ResultCodec)
+        if not may_be_pickled:
             return True
+
         try:
-            if entry.flags == MANIFEST and read_manifest(entry.data).flags != SIGNED:
+            # Only a pickle is likely to fail to load, so other large results are not downloaded.
+            is_large = entry.flags == MANIFEST
+            if is_large and read_manifest(entry.data).flags != SIGNED:
                 return True
-            return (yield from self._api.lookup(encoded_key)) is not None
+            loaded = yield from self._api.lookup(encoded_key)
         except SerializationError:
             return False
+        return loaded is not None
 
-    def miss(self, call: Call) -> Procedure[Explanation]:
-        """Explain a call that has no result."""
-        values = self._api.values
-        entries = yield from self._entries(call)
-        for encoded_key in entries:
-            if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
-                return self.said("unreadable", failure)
-        if why := self._unstored.get(self._keys.scheme.in_variant(call, 0).key):
-            return self.said("not stored", why)
-        if changed := (yield from self._fewest_changes(call, entries.values())):
-            return self.said("changed", listed(changed), changed)
-        said = yield from self._by_records(call)
-        if entries or said.reason in ("invalidated", "expired"):
-            return said
-        # Any other reason is inferred from an absence, and an outage hides results and records.
-        if out := (yield from self._api.store.hiding_parts()):
-            outage = f"{listed(out)} {'are' if out[1:] else 'is'} out of service"
-            return self.said("unavailable", f"{outage}, and may have the result", said.changed)
-        return said
-
-    def _by_records(self, call: Call) -> Procedure[Explanation]:
-        """Explain a miss by the records of earlier results."""
-        records, is_invalidated = yield from self.catalog.read_related_records(
-            call.key, MAX_COMPARED
-        )
-        if is_invalidated:
-            return self.said("invalidated")
-        if own := [record for record in records if record.key == encode_key(call.key)]:
-            return (yield from self._gone(own[0]))
-        if records:
-            changed = (yield from self._differences(call, records)) or ["its inputs"]
-            return self.said("changed", listed(changed), changed)
-        if call.group and not self._recent:
-            self._recent += yield from self.catalog.read_records(MAX_COMPARED)
-        changed = yield from self._differences(call, list(self._recent))
-        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
-        return self.said("never computed", detail, changed)
-
-    def changes(self, call: Call, least_cost_s: float) -> Procedure[list[str]]:
-        """Return the inputs that have changed since these arguments last had a costly result.
-
-        A result is costly if it took at least ``least_cost_s``. The list is empty if the result has
-        only expired, or was evicted or invalidated.
-        """
-        records, is_invalidated = yield from self.catalog.read_related_records(
-            call.key, MAX_COMPARED
-        )
-        if all(record.cost_s < least_cost_s for record in records):
+    def _find_changed_inputs(self, call: Call, entry: Envelope) -> Procedure[list[str]]:
+        """Name the files and variables that a stored result has used, and that have changed."""
+        packed_trace = entry.metadata.trace
+        if not packed_trace:
             return []
-        entries = yield from self._entries(call)
-        if is_invalidated and not entries:  # any stored variant is newer than the invalidation
-            return []
-        had_result = any(record.key == encode_key(call.key) for record in records)
-        if had_result and self._api.space.encode_key(call.key) not in entries:
-            return []
-        if entries:
-            changed = yield from self._fewest_changes(call, entries.values())
-            return changed or _outputs_of(entries.values())  # which the run has just restored
-        changed = yield from self._differences(call, records)
-        return [label for label in changed if Symbol.parse(label).kind is not SymbolKind.ARGUMENT]
+        trace = unpack_trace(packed_trace)
+        if trace is None:
+            return ["the format of its trace"]
+        check = partial(self._trust.objections, call, packed_trace, trace)
+        changed: list[str] = yield FileWork(check)
+        return changed
 
-    def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
-        """Build an `Explanation` for this function."""
-        return Explanation(self._keys.name, reason, detail, tuple(changed))
+    def _find_fewest_changed_inputs(
+        self, call: Call, entries: Iterable[Envelope]
+    ) -> Procedure[list[str]]:
+        """Return `_find_changed_inputs` for the stored result that is closest to being usable."""
+        candidates = []
+        for entry in entries:
+            candidates.append((yield from self._find_changed_inputs(call, entry)))
+        return min(candidates, key=len, default=[])
 
-    def _gone(self, record: Record) -> Procedure[Explanation]:
+    # --- misses -----------------------------------------------------------------------------------
+
+    def explain_miss(self, call: Call) -> Procedure[Explanation]:
+        """Explain why a call has no usable result, using the most direct evidence there is."""
+        entries = yield from self._read_stored_results(call)
+
+        load_failure = self._take_load_failure(entries.keys())
+        if load_failure:
+            return self.explanation("unreadable", load_failure)
+
+        not_stored_reason = self._not_stored_reasons.get(self._first_variant_key(call))
+        if not_stored_reason:
+            return self.explanation("not stored", not_stored_reason)
+
+        changed = yield from self._find_fewest_changed_inputs(call, entries.values())
+        if changed:
+            return self.explanation("changed", listed(changed), changed)
+
+        explanation = yield from self._explain_from_records(call)
+        if entries or explanation.reason in ("invalidated", "expired"):
+            return explanation
+        # The other reasons are inferred from finding nothing, which an outage would also explain.
+        return (yield from self._prefer_outage(explanation))
+
+    def _take_load_failure(self, encoded_keys: Iterable[bytes]) -> str | None:
+        """Return why this process has just failed to load one of these results, if it has."""
+        codec = self._api.values
+        if isinstance(codec, ResultCodec):
+            for encoded_key in encoded_keys:
+                if failure := codec.take_failure(encoded_key):
+                    return failure
+        return None
+
+    def _prefer_outage(self, explanation: Explanation) -> Procedure[Explanation]:
+        """Replace an explanation with "unavailable" if a part of the cache is out of service."""
+        failed_parts = yield from self._api.store.hiding_parts()
+        if not failed_parts:
+            return explanation
+        verb = "is" if len(failed_parts) == 1 else "are"
+        detail = f"{listed(failed_parts)} {verb} out of service, and may have the result"
+        return self.explanation("unavailable", detail, explanation.changed)
+
+    def _explain_from_records(self, call: Call) -> Procedure[Explanation]:
+        """Explain a miss from the records of earlier results for the same arguments."""
+        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+        if related.is_invalidated:
+            return self.explanation("invalidated")
+
+        for record in related.records:
+            if record.key == encode_key(call.key):
+                return (yield from self._explain_vanished_result(record))
+
+        # Any remaining records have other keys, so the code or another input must have changed.
+        if related.records:
+            changed = yield from self._compare_with_most_similar(call, related.records)
+            changed = changed or ["its inputs"]
+            return self.explanation("changed", listed(changed), changed)
+
+        return (yield from self._explain_new_arguments(call))
+
+    def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
-        if not (yield from self._api.tags.valid({0: record.tokens}, self._api.end_of_call())):
-            return self.said("invalidated", "by one of its tags")
-        if record.ttl_s is not None and record.age_s >= record.ttl_s:
-            return self.said("expired", f"{short_time(record.age_s - record.ttl_s)} ago")
-        when = f"computed {short_time(record.age_s)} ago"
-        return self.said("no longer stored", f"{when}, then evicted, deleted or lost")
-
-    def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
-        """Return the labels of the inputs in which a call differs from the most similar record.
-
-        Ties go to the newest record. Code cannot be compared across versions of Python, so records
-        of the running version are preferred.
-        """
-        own = python_release_of(call.version)
-        records = sorted(
-            records,
-            key=lambda record: (python_release_of(record.version) != own, -record.stored_at),
+        has_valid_tags = yield from self._api.tags.valid(
+            {0: record.tokens}, self._api.end_of_call()
         )
+        if not has_valid_tags:
+            return self.explanation("invalidated", "by one of its tags")
+
+        if record.ttl_s is not None and record.age_s >= record.ttl_s:
+            expired_for_s = record.age_s - record.ttl_s
+            return self.explanation("expired", f"{short_time(expired_for_s)} ago")
+
+        detail = f"computed {short_time(record.age_s)} ago, then evicted, deleted or lost"
+        return self.explanation("no longer stored", detail)
+
+    def _explain_new_arguments(self, call: Call) -> Procedure[Explanation]:
+        """Explain a call that was never computed, and say how the most similar call differs."""
+        has_default_key = bool(call.group)
+        if has_default_key and not self._recent_records:
+            self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
+
+        changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
+        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
+        return self.explanation("never computed", detail, changed)
+
+    def find_changes_since_result(self, call: Call, min_cost_s: float) -> Procedure[list[str]]:
+        """Name the inputs that have changed since these arguments last had a costly result.
+
+        A result is costly if it took at least ``min_cost_s``. The list is empty if there was no
+        such result, or if it has merely expired, or was evicted or invalidated.
+        """
+        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+        if all(record.cost_s < min_cost_s for record in related.records):
+            return []
+        entries = yield from self._read_stored_results(call)
+
+        # If a result is stored despite an invalidation, it was computed afterwards.
+        was_invalidated = related.is_invalidated and not entries
+        had_result = any(record.key == encode_key(call.key) for record in related.records)
+        has_vanished = had_result and self._api.space.encode_key(call.key) not in entries
+        if was_invalidated or has_vanished:
+            return []
+
+        if entries:
+            changed = yield from self._find_fewest_changed_inputs(call, entries.values())
+            # If nothing differs now, the run has just restored an output file that had changed.
+            return changed or _output_files_of(entries.values())
+
+        changed = yield from self._compare_with_most_similar(call, related.records)
+        return _without_kind(SymbolKind.ARGUMENT, changed)
+
+    def _compare_with_most_similar(
+        self, call: Call, records: Sequence[Record]
+    ) -> Procedure[list[str]]:
+        """Name the inputs, code and globals in which a call differs from the most similar record.
+
+        Ties go to the newest record. Code cannot be compared across releases of Python, so records
+        from the running release are preferred.
+        """
+        python = python_release_of(call.version)
+
+        def preference(record: Record) -> tuple[bool, float]:
+            return python_release_of(record.version) == python, record.stored_at
+
+        records = sorted(records, key=preference, reverse=True)
+        code_changes = yield from self._find_code_changes(call, records)
+
         inputs = shorten_digests(call.inputs)
+        differences = [
+            _changed_call_inputs(record, inputs, python) + code_changes[record.version]
+            for record in records
+            if record.version in code_changes
+        ]
+        return min(differences, key=len, default=[])
+
+    def _find_code_changes(
+        self, call: Call, records: Sequence[Record]
+    ) -> Procedure[dict[str, list[str]]]:
+        """For the code version of each record, name the code and globals that have changed since.
+
+        Each version takes a request, so those beyond `MAX_COMPARED_VERSIONS` are left out.
+        """
+        python = python_release_of(call.version)
         symbols = shorten_digests(self._keys.scheme.symbols(call))
-        in_code: dict[str, list[str]] = {call.version: []}
-        for version in (record.version for record in records):
-            if version in in_code:
+
+        changes: dict[str, list[str]] = {call.version: []}
+        for record in records:
+            version = record.version
+            if version in changes:
                 continue
-            if own and (other := python_release_of(version)) not in (None, own):
-                in_code[version] = [f"the version of Python (from {other} to {own})"]
-            elif len(in_code) <= MAX_COMPARED_VERSIONS:
-                then = yield from self.catalog.read_symbols(version)
-                in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
-        known = [record for record in records if record.version in in_code]
-        found = [_changed_inputs(record, inputs, own) + in_code[record.version] for record in known]
-        return min(found, key=len, default=[])
+
+            old_python = python_release_of(version)
+            if python and old_python and old_python != python:
+                changes[version] = [f"the version of Python (from {old_python} to {python})"]
+            elif len(changes) <= MAX_COMPARED_VERSIONS:
+                old_symbols = yield from self.catalog.read_symbols(version)
+                changed = _changed_labels(old_symbols, symbols) if old_symbols else []
+                changes[version] = changed or ["its code or globals"]
+        return changes
 
 
-def _outputs_of(entries: Iterable[Envelope]) -> list[str]:
+def _output_files_of(entries: Iterable[Envelope]) -> list[str]:
     """Return the labels of the files that the runs of these results have written or tested for."""
     traces = [unpack_trace(entry.metadata.trace) or Trace() for entry in entries]
     inputs = [recorded for trace in traces for recorded in trace.inputs]
     return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 
 
-def _changed_inputs(record: Record, now: Digests, python: str | None) -> list[str]:
-    changed = _changed(record.inputs, now)
+def _changed_call_inputs(record: Record, inputs: Digests, python: str | None) -> list[str]:
+    """Name the arguments and files of a call that differ from those in a record."""
+    changed = _changed_labels(record.inputs, inputs)
     if python_release_of(record.version) == python:
         return changed
-    return [label for label in changed if Symbol.parse(label).kind is not SymbolKind.CODE]
+    # Another release of Python compiles the same source differently.
+    return _without_kind(SymbolKind.CODE, changed)
 
 
-def _changed(then: Digests, now: Digests) -> list[str]:
+def _without_kind(kind: SymbolKind, labels: Iterable[str]) -> list[str]:
+    return [label for label in labels if Symbol.parse(label).kind is not kind]
+
+
+def _changed_labels(old_digests: Digests, new_digests: Digests) -> list[str]:
     """Return the labels whose hashes differ, or else those that were added or removed.
 
     An added or removed label mostly follows from a change under a label that both sides have.
     """
-    old = dict(then)
-    new = dict(now)
-    differing = [label for label in new if old.get(label, new[label]) != new[label]]
-    return differing or sorted(old.keys() ^ new.keys())
-
-
-# --- previews -----------------------------------------------------------------------------------
-
-
-def preview(call: Call, hashed: tuple[type, ...]) -> str:
-    """Format a call's arguments briefly, for listings.
-
-    Values that the key leaves out are not shown, because they may be secret.
-
-    Args:
-        call: The call. If it has a custom key, only that key is shown.
-        hashed: The classes in ``hash_by=``, whose instances are shown only by class name.
-    """
-    if not call.group:
-        return _cut(escape_unprintable(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
-    shown = [
-        f"{argument.name}={'***' if _may_be_secret(argument) else _short(argument.value, hashed)}"
-        for argument in call.arguments[:MAX_PREVIEW_CHARS]
-        if type(argument.value) is not ClassOf
-    ]
-    return _cut(escape_unprintable(", ".join(shown)), MAX_PREVIEW_CHARS)
-
-
-def _may_be_secret(argument: Argument) -> bool:
-    return not argument.is_matched or _is_secret_name(argument.name)
-
-
-@lru_cache(MAX_SYMBOLS)
-def _is_secret_name(name: str) -> bool:
-    return bool(_SECRET_NAME().search(name))
-
-
-def _names_secret(items: Sequence[Any]) -> bool:
-    """Return whether an item names a secret that follows it, as in ``["--password", text]``."""
-    texts = (item[:MAX_VALUE_CHARS] for item in items[:-1] if type(item) is str)
-    return any(map(_SECRET_NAME().search, texts))
-
-
-def _short(value: Any, hashed: tuple[type, ...]) -> str:
-    """Format one value briefly, without secrets.
-
-    An object's own `repr` is never used: it may be slow, fail, or show a password.
-    """
-    kind: Any = type(value)
-    if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
-        return f"<{kind.__name__}>"
-    if kind is str:
-        text = _SECRET_TEXT().sub("", value[: 32 * MAX_VALUE_CHARS])
-        return "***" if reveals_secret(text) else repr(_cut(text, MAX_VALUE_CHARS))
-    if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
-        return _cut(str(value), MAX_VALUE_CHARS)
-    if issubclass(kind, PurePath | Enum):
-        return _cut(str(value.name), MAX_VALUE_CHARS)
-    if issubclass(kind, FunctionType | type):
-        return str(value.__name__)
-    if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS and not _names_secret(value):
-        items = ", ".join(_short(item, (*hashed, list, tuple)) for item in value)
-        return f"[{items}]" if kind is list else f"({items})"
-    if kind in (list, tuple, dict, set, frozenset, bytes):
-        return f"<{kind.__name__} of {len(value):,}>"
-    is_of_library = module_of(kind).partition(".")[0] in LIBRARIES
-    if is_of_library and isinstance(shape := getattr(value, "shape", None), tuple):
-        is_scalar = not shape and hasattr(value, "item")
-        size = "x".join(map(str, shape))
-        return _short(value.item(), (*hashed, kind)) if is_scalar else f"<{kind.__name__} {size}>"
-    return f"<{kind.__name__}>"
-
-
-def _cut(text: str, most: int) -> str:
-    return text if len(text) <= most else text[: most - 3] + "..."
+    old = dict(old_digests)
+    new = dict(new_digests)
+    differing = [label for label in new if label in old and old[label] != new[label]]
+    added_or_removed = old.keys() ^ new.keys()
+    return differing or sorted(added_or_removed)

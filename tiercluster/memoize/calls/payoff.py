@@ -1,10 +1,14 @@
-"""Decides from measured times whether caching a function pays. `stepping_aside` acts on it.
+"""Decides from measured times whether caching a function saves time, or should be bypassed.
 
-    PAYING --hits save too little, and checks have wasted the stake---> LOSING --allowed--> ASIDE
-       ^-----------------------------------a slow run---------------------'------------------'
+Each call of a cached function first *checks* its inputs, which means hashing them for the key. For
+a quick function of a large value, that takes longer than running the function.
 
-Without a key, a cheap call cannot be told from a costly one. So the *stake*, the most that one hit
-is known to save, has to be wasted on checks first. See docs/design/calls.md#stepping-aside.
+    SAVING_TIME --checks have wasted more than the threshold--> LOSING_TIME --allowed--> BYPASSED
+         ^-----------------------------a slow run-------------------'-----------------------'
+
+While the cache is bypassed, a call has no key, so a cheap call cannot be told from a costly one.
+That is why checks must first waste more than the *threshold*: the most that one hit is known to
+save. `bypassing` acts on the decision. See docs/design/calls.md#bypassing-the-cache.
 """
 
 from __future__ import annotations
@@ -17,24 +21,24 @@ from tiercluster.values.keys import Key
 from tiercluster.values.serialization import COSTLY_S
 
 NOTICEABLE_CHECK_S: Final = 0.002  # a quicker check of the inputs is ignored
-SLOW_S: Final = 0.01  # a quicker check does not end caching
-VERY_SLOW_S: Final = 0.1  # with such checks, a streak is one call shorter
-PATIENCE_S: Final = 1.0  # the sum of noticed checks at which even quick ones are worth a warning
-REAL_WAIT_S: Final = 0.03  # one run that waits so long keeps its function cached for good
-STREAK: Final = 3  # calls in a row with slow checks, which are judged together
-CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than this many checks
+SLOW_CHECK_S: Final = 0.01  # a quicker check never leads to a bypass
+VERY_SLOW_CHECK_S: Final = 0.1  # with such checks, a streak is one call shorter
+WARN_AFTER_TOTAL_S: Final = 1.0  # at this total, even moderately slow checks are worth a warning
+LONG_WAIT_S: Final = 0.03  # one run that waits this long keeps its function cached for good
+STREAK_LENGTH: Final = 3  # calls in a row with slow checks, which are judged together
+CHECKS_PER_MISS: Final = 2  # a miss checks the inputs before and after the run
 MIN_SAVED_CHECKS: Final = 0.5  # if a hit saves less, four hits do not pay for one miss
-BACKOFF: Final = 4  # multiplies the stake whenever the cache comes back
-# After a costly uncached run, the stake is this multiple of the time that a hit would have saved.
-REGRET: Final = 20
+BACKOFF_FACTOR: Final = 4  # multiplies the threshold whenever a bypass ends
+# After a costly uncached run, the threshold is this multiple of what a hit would have saved.
+COSTLY_RUN_FACTOR: Final = 20
 
 
 class State(Enum):
     """Whether caching a function saves time; see the diagram in the module's docstring."""
 
-    PAYING = auto()
-    LOSING = auto()  # caching loses time, but the function is still cached
-    ASIDE = auto()  # the function runs uncached
+    SAVING_TIME = auto()
+    LOSING_TIME = auto()  # caching loses time, but the function is still cached
+    BYPASSED = auto()  # the function runs uncached
 
 
 class RunTime(NamedTuple):
@@ -44,8 +48,8 @@ class RunTime(NamedTuple):
     has_waited: bool
 
     @property
-    def is_real_wait(self) -> bool:
-        return self.has_waited and self.seconds >= REAL_WAIT_S
+    def is_long_wait(self) -> bool:
+        return self.has_waited and self.seconds >= LONG_WAIT_S
 
 
 class Check(NamedTuple):
@@ -53,98 +57,114 @@ class Check(NamedTuple):
 
     Attributes:
         seconds: The processor time of the check.
-        began: The monotonic time at which the check began.
-        ended: The monotonic time at which the check ended.
+        started_at: The monotonic time at which the check began.
+        ended_at: The monotonic time at which the check ended.
         run: How long the function ran; None if that must be read from the catalog.
         key: The result whose record has the run time in that case.
-        items: The number of items in a batched call, by which the recorded time is multiplied.
+        item_count: The number of items in a batched call, which multiplies the recorded time.
     """
 
     seconds: float
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     run: RunTime | None
     key: Key
-    items: int
+    item_count: int
 
 
 class Payoff:
     """Weighs one function's time for checking inputs against its run time, in one process.
 
     Attributes:
-        state: The current verdict.
-        is_alert: The latest check was slow, so the next must be reported even if it is quick.
+        state: The current decision.
+        was_last_check_slow: If so, the next check must be reported even if it is quick.
         has_slow_keys: The latest key took over `NOTICEABLE_CHECK_S`. Its call may still be running.
-        is_pinned: The function stays cached for good, because a run in some process has waited for
-            `REAL_WAIT_S`.
+        is_bypass_forbidden: The function stays cached for good, because a run in some process has
+            waited for `LONG_WAIT_S`.
         check_s: The shortest check in the latest streak (consecutive calls with slow checks).
         run_s: The longest run in that streak.
-        stake_s: The time that checks must have wasted before the state becomes LOSING.
+        threshold_s: The time that checks must have wasted before the state becomes LOSING_TIME.
     """
 
     def __init__(self) -> None:
-        self.state = State.PAYING
-        self.is_alert = False
+        self.state = State.SAVING_TIME
+        self.was_last_check_slow = False
         self.has_slow_keys = False
-        self.is_pinned = False
+        self.is_bypass_forbidden = False
         self.check_s = 0.0
         self.run_s = 0.0
-        self.stake_s = 0.0
+        self.threshold_s = 0.0
         self._wasted_s = 0.0  # the time of the checks since the last slow run
         self._waited_s = 0.0  # the total time of the runs that mostly waited
         self._computed_s = 0.0  # the total time of the other runs
-        self._patience_s = PATIENCE_S
+        self._left_until_warning_s = WARN_AFTER_TOTAL_S
         self._streak: list[Check] = []
-        self._alert_since = 0.0
+        self._first_slow_check_ended_at = 0.0
 
     @property
     def may_cost_money(self) -> bool:
         """Whether the function waits, as it would for a paid service."""
-        return self.is_pinned or self._waited_s > self._computed_s
+        return self.is_bypass_forbidden or self._waited_s > self._computed_s
 
     def extend_streak(self, check: Check) -> list[Check]:
-        """Add a check, and return the consecutive slow checks once there are enough to judge."""
-        if self.state is State.ASIDE:
+        """Track consecutive slow checks, and return them once there are enough to judge.
+
+        Until then, return an empty list.
+        """
+        if self.state is State.BYPASSED:
             return []
-        if check.seconds <= SLOW_S or not self.is_alert:
-            # A first slow check may have fingerprinted a value once and for all. So may those of
-            # other threads that began before it ended.
-            self.is_alert = check.seconds > SLOW_S
-            self._alert_since = check.ended
+
+        if check.seconds <= SLOW_CHECK_S:
+            self.was_last_check_slow = False
             self._streak = []
-        elif check.began >= self._alert_since:
+        elif not self.was_last_check_slow:
+            # The first slow check is left out: it may have hashed a value that is now remembered.
+            self.was_last_check_slow = True
+            self._first_slow_check_ended_at = check.ended_at
+            self._streak = []
+        elif check.started_at >= self._first_slow_check_ended_at:
+            # A check that overlapped the first, in another thread, is left out for the same reason.
             self._streak.append(check)
-        streak = self._streak
-        are_very_slow = all(earlier.seconds > VERY_SLOW_S for earlier in streak)
-        if len(streak) < (STREAK - 1 if are_very_slow else STREAK):
+
+        if not self._is_streak_complete():
             return []
-        self._streak = []
+        streak, self._streak = self._streak, []
         return streak
 
-    def ends_patience(self, check_s: float) -> bool:
-        """Add up moderately slow input checks; return True once, when they total `PATIENCE_S`.
+    def _is_streak_complete(self) -> bool:
+        are_all_very_slow = all(check.seconds > VERY_SLOW_CHECK_S for check in self._streak)
+        needed_checks = STREAK_LENGTH - 1 if are_all_very_slow else STREAK_LENGTH
+        return len(self._streak) >= needed_checks
 
-        ``check_s`` is the time that one call took to check its inputs. It is counted only if it is
-        between `NOTICEABLE_CHECK_S` and `SLOW_S`.
+    def add_moderate_check(self, check_s: float) -> bool:
+        """Add up the checks that are noticeable, but too quick to lead to a bypass.
+
+        Return True just once, when their total reaches `WARN_AFTER_TOTAL_S`.
         """
-        if not NOTICEABLE_CHECK_S < check_s <= SLOW_S or self._patience_s <= 0:
+        is_moderate = NOTICEABLE_CHECK_S < check_s <= SLOW_CHECK_S
+        if not is_moderate or self._left_until_warning_s <= 0:
             return False
-        self._patience_s -= check_s
-        return self._patience_s <= 0
+        self._left_until_warning_s -= check_s
+        return self._left_until_warning_s <= 0
 
-    def note_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
-        """Update the verdict from the runs of calls whose checks each took at least ``check_s``."""
-        if self.state is State.ASIDE:
+    def judge_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
+        """Update the state from consecutive calls whose checks each took at least ``check_s``."""
+        if self.state is State.BYPASSED:
             return
         self.check_s = check_s
         self.run_s = max(run.seconds for run in runs)
-        if self.run_s - check_s < min(MIN_SAVED_CHECKS * check_s, COSTLY_S):
+
+        # A hit skips the run, but still has to check the inputs.
+        saved_by_hit_s = self.run_s - check_s
+        worthwhile_saving_s = min(MIN_SAVED_CHECKS * check_s, COSTLY_S)
+        if saved_by_hit_s < worthwhile_saving_s:
             self._wasted_s += check_s * len(runs)
         else:
             self._wasted_s = 0.0
-        self.note_runs(runs)
 
-    def note_runs(self, runs: Sequence[RunTime]) -> None:
+        self.record_runs(runs)
+
+    def record_runs(self, runs: Sequence[RunTime]) -> None:
         """Update the estimate of what a hit saves, from the run times of stored results.
 
         The results may come from any process. A run that waited long keeps caching on for good.
@@ -152,37 +172,45 @@ class Payoff:
         self._waited_s += sum(run.seconds for run in runs if run.has_waited)
         self._computed_s += sum(run.seconds for run in runs if not run.has_waited)
         for run in runs:
-            self.is_pinned |= run.is_real_wait
-            self.raise_stake(run.seconds - self.check_s)
+            self.is_bypass_forbidden |= run.is_long_wait
+            self.raise_threshold(run.seconds - self.check_s)
 
-    def raise_stake(self, stake_s: float) -> None:
+    def raise_threshold(self, threshold_s: float) -> None:
         """Require at least this much wasted time before caching stops, and update the state."""
-        self.stake_s = max(self.stake_s, stake_s)
-        if self._wasted_s <= self.stake_s:
-            self.state = State.PAYING
-        elif self.state is State.PAYING:
-            self.state = State.LOSING
+        self.threshold_s = max(self.threshold_s, threshold_s)
+        if self._wasted_s <= self.threshold_s:
+            self.state = State.SAVING_TIME
+        elif self.state is State.SAVING_TIME:
+            self.state = State.LOSING_TIME
 
-    def step_aside(self) -> None:
+    def bypass_if_losing(self) -> None:
         """Stop caching if it loses time, unless the function waits: that may cost money."""
-        if self.state is State.LOSING and not self.may_cost_money:
-            self.state = State.ASIDE
-            self.is_alert = True  # another thread may have had a quick check meanwhile
+        if self.state is State.LOSING_TIME and not self.may_cost_money:
+            self.state = State.BYPASSED
+            self.was_last_check_slow = True  # another thread may have had a quick check meanwhile
 
-    def pin(self) -> None:
+    def forbid_bypass(self) -> None:
         """Cache from now on, whatever that costs."""
-        self.is_pinned = True
-        if self.state is State.ASIDE:
-            self.state = State.LOSING
+        self.is_bypass_forbidden = True
+        if self.state is State.BYPASSED:
+            self.state = State.LOSING_TIME
 
-    def note_uncached(self, run: RunTime) -> bool:
-        """Go back to caching if this run was slow or has waited. Return whether it was costly."""
-        lost_s = run.seconds - self.check_s
-        is_costly = lost_s >= COSTLY_S
-        if is_costly or run.has_waited or run.seconds > CHECKS_OF_MISS * self.check_s:
+    def record_uncached_run(self, run: RunTime) -> bool:
+        """Go back to caching if this run was slow or has waited.
+
+        Returns:
+            Whether the run was costly, meaning that a hit would have saved at least `COSTLY_S`.
+        """
+        missed_saving_s = run.seconds - self.check_s
+        is_costly = missed_saving_s >= COSTLY_S
+        is_slower_than_caching = run.seconds > CHECKS_PER_MISS * self.check_s
+
+        if is_costly or is_slower_than_caching or run.has_waited:
             self._wasted_s = 0.0
-            if self.state is State.ASIDE:  # only once for the runs of many threads
-                self.raise_stake(BACKOFF * max(self.stake_s, run.seconds))
+            # Raising the threshold ends the bypass, so of many threads only the first does this.
+            if self.state is State.BYPASSED:
+                self.raise_threshold(BACKOFF_FACTOR * max(self.threshold_s, run.seconds))
+
         if is_costly:
-            self.raise_stake(REGRET * lost_s)
+            self.raise_threshold(COSTLY_RUN_FACTOR * missed_saving_s)
         return is_costly

@@ -1,4 +1,4 @@
-"""Storing the results of one run of a cached function: those of a batch, or that of a single call.
+"""Runs a cached function after a miss, and stores its result, or one for each item of a batch.
 
     claim the keys --> read the tags' tokens --> compute --> store each result with its record
                                                                '--not stored--> withdraw its claim
@@ -9,9 +9,9 @@ begins after the first two, a costly result is kept, and stored under its claim 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -21,25 +21,29 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.inputs.traces import Trace, contains_path, double_inputs, unpack_trace
+from tiercluster.memoize.inputs.traces import contains_path, double_inputs, unpack_trace
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from . import claims
 from .claims import Claim, Entry, State
-from .explanations import Explainer, preview
-from .single_flight import Fate, Outcome, Turn
+from .explanations import Explainer
+from .previews import preview_arguments
+from .single_flight import LockState, Outcome, Status
 from .variants import Variants
 
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
 
+_FAILED = (Status.UNPREPARED, Status.NOT_STORED)
 
-class Computed(NamedTuple):
-    """A result that may be stored.
+
+class Storable(NamedTuple):
+    """A computed result that may be stored.
 
     Attributes:
         call: The call, with the key for its inputs as they are after the run.
@@ -50,20 +54,22 @@ class Computed(NamedTuple):
     metadata: Metadata
 
 
+# What a run has produced for each call: a result to store, or the `Outcome` of one that is not.
+RunResults = Sequence[Storable | Outcome]
 # Runs the function once. For each call, it gets the metadata with the tokens of the tags, or None
-# if the result cannot be stored. It returns an `Outcome` for a result that is not to be stored.
-Computation = Callable[[Sequence[Metadata | None]], Procedure[Sequence[Computed | Outcome]]]
+# if the result cannot be stored.
+Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
 
 
 class _Encoded(NamedTuple):
     """A result with the bytes and flags of its entry.
 
     Attributes:
-        at: The position of the result's call in the `Load`.
+        call_index: The position of the result's call in the `CacheFill`.
     """
 
-    at: int
-    result: Computed
+    call_index: int
+    result: Storable
     data: bytes | Large
     flags: int
     size_bytes: int
@@ -77,13 +83,14 @@ class _Write(NamedTuple):
     record: Record
 
 
-@dataclass(frozen=True, slots=True)
-class Results:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreContext:
     """The objects and options that are needed to store the results of one function.
 
     Attributes:
-        given: The metadata that all the results have in common.
-        hashed: The classes in ``hash_by=``, which previews hide; None for no previews at all.
+        base_metadata: The metadata that all the results have in common.
+        has_previews: Whether the record of a result shows the call's arguments.
+        hidden_types: The classes in ``hash_by=``, whose instances those previews do not show.
     """
 
     api: Api
@@ -91,166 +98,244 @@ class Results:
     trust: Trust
     explainer: Explainer
     variants: Variants
-    given: Metadata
-    hashed: tuple[type, ...] | None
+    base_metadata: Metadata
+    has_previews: bool
+    hidden_types: tuple[type, ...]
 
-    def failed(self, value: Any, error: TierclusterError) -> Outcome:
-        """Report the error that keeps a result from being stored."""
-        if not isinstance(error, ChangedArgument):
+    def report_not_stored(self, value: Any, error: TierclusterError) -> Outcome:
+        """Log the error that keeps a result from being stored, and return the call's outcome."""
+        if not isinstance(error, ChangedArgument):  # which has a warning of its own
             self.api.swallowed.note(error, NOT_CACHED, self.keys.name)
-        return Outcome(value, Fate.UNSTORED, str(error))  # the log has only the first of a burst
+        # The log shows only the first of many errors, so keep the reason for `explain`.
+        return Outcome(value, Status.NOT_STORED, reason=str(error))
 
 
-class Load:
+class CacheFill:
     """Computes and stores the results of some calls, by one run of their function.
 
     Args:
-        results: The function's shared objects.
+        context: The function's shared objects.
         calls: A single call, or the items of a batch.
-        turn: The caller's state of the single-flight lock.
+        lock_state: Whether the caller holds the single-flight lock.
         ttl_s: The TTL of the results.
-        claimed: The claims of the calls, if their reads have made any.
+        existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
     """
 
     def __init__(
         self,
-        results: Results,
+        context: StoreContext,
         calls: Sequence[Call],
-        turn: Turn,
+        lock_state: LockState,
         ttl_s: float | None,
-        claimed: Sequence[Claim] = (),
+        *,
+        existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
     ) -> None:
-        self._results = results
-        self._api = results.api
+        self._context = context
+        self._api = context.api
         self._calls = calls
-        self._turn = turn
+        self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
-        self._claims = [*claimed] or [Claim(results.api, call.key) for call in calls]
-        self._spares: dict[int, Claim] = {}  # by position; see `_compute_contended`
-        self._checkout = results.keys.scheme.input_checker.private_path_prefixes()
-        self._doubles = double_inputs()
+
+        self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
+        self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
+
+        self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
+        self._test_doubles = double_inputs()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Take the claims, compute the results, and store those whose claims are intact."""
-        outcomes = yield from claims.withdrawn_on_error(self._claims, self._run(compute))
-        unstored = (Fate.UNPREPARED, Fate.UNSTORED)
-        if failed := [at for at, outcome in enumerate(outcomes) if outcome.fate in unstored]:
-            yield from claims.withdraw([self._claims[at] for at in failed])
-        for at in failed:
-            self._results.explainer.note_unstored(self._calls[at], outcomes[at].why or SEE_THE_LOG)
+        outcomes = yield from claims.withdraw_on_error(self._claims, self._run(compute))
+
+        failed = [index for index, outcome in enumerate(outcomes) if outcome.status in _FAILED]
+        if failed:
+            yield from claims.withdraw([self._claims[index] for index in failed])
+        for index in failed:
+            reason = outcomes[index].reason or SEE_THE_LOG
+            self._context.explainer.remember_not_stored(self._calls[index], reason)
         return outcomes
 
     def can_prepare(self) -> Procedure[bool]:
         """Return whether the keys can be claimed, and the tags read, now."""
-        prepared = yield from claims.withdrawn_on_error(self._claims, self._prepare())
+        metadata = yield from claims.withdraw_on_error(self._claims, self._prepare())
         yield from claims.withdraw(self._claims)
-        return None not in prepared
+        return None not in metadata
 
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
-        # This comes first, because the function may change its arguments.
-        hashed = self._results.hashed
-        previews = ["" if hashed is None else preview(call, hashed) for call in self._calls]
-        computation = compute((yield from self._prepare()))
-        if spares := [*self._spares.values()]:
-            computation = claims.withdrawn_on_error(spares, self._compute_contended(computation))
+        """Reserve the keys, run the function, and store its results. Return each call's outcome."""
+        # The previews of the arguments come first, because the function may change its arguments.
+        previews = self._preview_calls()
+
+        metadata = yield from self._prepare()
+        computation = compute(metadata)
+        if self._backup_claims:
+            backups = list(self._backup_claims.values())
+            computation = self._compute_with_backup_claims(computation)
+            computation = claims.withdraw_on_error(backups, computation)
         results = yield from computation
-        outcomes: dict[int, Outcome] = {}
-        ready: list[_Encoded] = []
-        for at, result in enumerate(results):
-            if isinstance(result, Outcome):
-                outcomes[at] = result
-                continue
-            claim = self._claims[at]
-            try:
-                if result.call.key == claim.key:
-                    ready.append(self._encode(at, result))
-                elif moved := (yield from self._move(claim, result.call)):
-                    ready.append(self._encode(at, result._replace(call=moved)))
-                else:
-                    outcomes[at] = Outcome(result.value, Fate.UNSTORED)
-            except TierclusterError as error:
-                outcomes[at] = self._results.failed(result.value, error)
-        writes = self._with_records(ready, previews)
-        for request in claims.in_requests([write.entry for write in writes]):
-            store = self._store([ready[at] for at in request], [writes[at] for at in request])
-            outcomes |= yield from store
-        return [outcomes[at] for at in range(len(results))]
+
+        encoded_results, outcomes = yield from self._encode_all(results)
+        writes = self._build_writes(encoded_results, previews)
+
+        for request in claims.group_into_requests([write.entry for write in writes]):
+            outcomes |= yield from self._store(
+                [encoded_results[index] for index in request], [writes[index] for index in request]
+            )
+        return [outcomes[index] for index in range(len(results))]
+
+    def _preview_calls(self) -> list[str]:
+        if not self._context.has_previews:
+            return [""] * len(self._calls)
+        return [preview_arguments(call, self._context.hidden_types) for call in self._calls]
+
+    # --- before the run ---------------------------------------------------------------------------
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
         """Reserve the keys and read their tags' tokens, to detect invalidations during the run.
 
         Return the metadata to store with each call's result, or None where either step failed.
         """
-        turn = self._turn
-        tags = [self._results.keys.tags(call.args, call.kwargs) for call in self._calls]
-        yield from claims.take(self._api, self._claims, is_exclusive=turn.is_exclusive)
-        taken = [at for at, claim in enumerate(self._claims) if claim.is_taken]
-        prepared: dict[int, Metadata] = {}
-        for at in taken:
-            if turn.is_exclusive or self._claims[at].is_own:
-                turn.relies_on.append(self._claims[at].encoded_key)
-            elif self._claims[at].is_contended and self._is_miss and self._calls[at].group:
-                self._spares[at] = Claim(self._api, self._calls[at].key)
-        for portion in claims.in_portions(taken):
-            read = turn.read_tokens(self._api, [tags[at] for at in portion], self._results.given)
-            if found := (yield from read):
-                prepared.update(zip(portion, found, strict=True))
-        return list(map(prepared.get, range(len(tags))))
+        tags = [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
+        claimed_indexes = yield from self._take_claims()
 
-    def _compute_contended(
-        self, computation: Procedure[Sequence[Computed | Outcome]]
-    ) -> Procedure[Sequence[Computed | Outcome]]:
-        """Compute results whose keys another caller has reserved, with a spare key for each.
+        metadata_by_index: dict[int, Metadata] = {}
+        for chunk in claims.in_chunks(claimed_indexes):
+            chunk_metadata = yield from self._lock_state.read_tag_tokens(
+                self._api, [tags[index] for index in chunk], self._context.base_metadata
+            )
+            if chunk_metadata is not None:
+                metadata_by_index.update(zip(chunk, chunk_metadata, strict=True))
 
-        That caller may read other files, or fail and withdraw its placeholder. Our result then goes
-        under the spare, an unused variant of the key. The spare is reserved before the function
-        begins, so an invalidation deletes it like any other placeholder.
+        return [metadata_by_index.get(index) for index in range(len(self._calls))]
+
+    def _take_claims(self) -> Procedure[list[int]]:
+        """Reserve the calls' keys, and return the indexes of the calls for which that worked."""
+        holds_lock = self._lock_state.is_exclusive
+        yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
+
+        claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
+        for index in claimed_indexes:
+            claim = self._claims[index]
+            call = self._calls[index]
+            if holds_lock or claim.is_owned:
+                self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
+            elif claim.is_contended and self._is_miss and self._context.keys.scheme.has_variants:
+                # Another caller is computing under this key, so our result may need another one.
+                self._backup_claims[index] = Claim(self._api, call.key)
+        return claimed_indexes
+
+    # --- keys that another caller has claimed -----------------------------------------------------
+
+    def _compute_with_backup_claims(
+        self, computation: Procedure[RunResults]
+    ) -> Procedure[RunResults]:
+        """Compute results whose keys another caller has reserved, with a backup key for each.
+
+        That caller may read other files than we do, or fail and give up the key. Our result then
+        goes under the backup key. That key is reserved before the function runs, so that an
+        invalidation during the run applies to it, too.
         """
-        yield from claims.take_spares(self._api, [*self._spares.values()])
-        results = [*(yield from computation)]
-        computed = {
-            at: result
-            for at, spare in self._spares.items()
-            if spare.is_own and isinstance(result := results[at], Computed)
-        }
-        for at, is_duplicate in (yield from self._leaving_shared(computed)).items():
-            result = computed[at]
-            if is_duplicate:
-                results[at] = Outcome(result.value, Fate.SUPERSEDED)
+        yield from claims.take_free_variants(self._api, list(self._backup_claims.values()))
+        results = list((yield from computation))
+
+        movable: dict[int, Storable] = {}
+        for index, backup in self._backup_claims.items():
+            result = results[index]
+            if backup.is_owned and isinstance(result, Storable):
+                movable[index] = result
+
+        # If the cluster cannot tell which results need their backup keys, they all use them.
+        to_move = movable
+        duplicates = set[int]()
+        with suppress(TierclusterError):
+            to_move = yield from self._select_needing_backup(movable)
+            duplicates = yield from self._find_already_cached(to_move)
+
+        for index, result in to_move.items():
+            if index in duplicates:
+                results[index] = Outcome(result.value, Status.SUPERSEDED)
             else:
-                spare = self._claims[at] = self._spares.pop(at)
-                call = self._results.keys.scheme.in_variant(result.call, int(spare.key[-1:]))
-                results[at] = result._replace(call=call)
-        yield from claims.withdraw([*self._spares.values()])
+                results[index] = self._switch_to_backup_claim(index, result)
+
+        yield from claims.withdraw(list(self._backup_claims.values()))  # those that stayed unused
         return results
 
-    def _leaving_shared(self, computed: dict[int, Computed]) -> Procedure[dict[int, bool]]:
+    def _select_needing_backup(
+        self, results: dict[int, Storable]
+    ) -> Procedure[dict[int, Storable]]:
         """Select the results that cannot be stored under the key that another caller reserved.
 
-        Either that caller's placeholder has changed, or the result depends on recorded inputs such
-        as files. It may then be useless to that caller, who has reserved no other key.
+        A result can stay there only if that reservation is intact, and the result depends on no
+        files or variables. Otherwise it may be useless to that caller, who has no other key.
+        """
+        candidates = [
+            self._claims[index]
+            for index, result in results.items()
+            if not self._has_recorded_inputs(result)
+        ]
+        usable_claims = yield from claims.find_intact(candidates)
+        return {
+            index: result
+            for index, result in results.items()
+            if self._claims[index] not in usable_claims
+        }
+
+    def _has_recorded_inputs(self, result: Storable) -> bool:
+        trace = unpack_trace(result.metadata.trace)
+        return bool(self._test_doubles or (trace is not None and trace.inputs))
+
+    def _find_already_cached(self, results: dict[int, Storable]) -> Procedure[set[int]]:
+        """Return the indexes of the calls for which another caller has stored a usable result."""
+        calls = [result.call for result in results.values()]
+        choices = yield from self._context.variants.choose(calls, always=True)
+        return {index for index, choice in zip(results, choices, strict=True) if choice.cached}
+
+    def _switch_to_backup_claim(self, index: int, result: Storable) -> Storable:
+        backup = self._backup_claims.pop(index)
+        self._claims[index] = backup
+
+        backup_key = ResultKey.parse(backup.encoded_key)
+        assert backup_key is not None
+        call = self._context.keys.scheme.in_variant(result.call, backup_key.variant)
+        return result._replace(call=call)
+
+    # --- after the run ----------------------------------------------------------------------------
+
+    def _encode_all(
+        self, results: RunResults
+    ) -> Procedure[tuple[list[_Encoded], dict[int, Outcome]]]:
+        """Serialize the results that are to be stored.
 
         Returns:
-            For the position of each, whether another caller has stored a usable result meanwhile.
+            The serialized results, and the final outcome of each of the others by its index.
         """
-        leaving = dict.fromkeys(computed, False)
-        universal = {
-            self._claims[at]: at
-            for at, result in computed.items()
-            if not (self._doubles or (unpack_trace(result.metadata.trace) or Trace()).inputs)
-        }
-        with suppress(TierclusterError):
-            for claim in (yield from claims.intact([*universal])):
-                del leaving[universal[claim]]
-            calls = [computed[at].call for at in leaving]
-            choices = yield from self._results.variants.choose(calls, always=True)
-            leaving = {at: bool(choice.found) for at, choice in zip(leaving, choices, strict=True)}
-        return leaving
+        encoded_results = []
+        outcomes = {}
+        for index, result in enumerate(results):
+            if isinstance(result, Outcome):
+                outcomes[index] = result
+                continue
 
-    def _move(self, claim: Claim, after: Call) -> Procedure[Call | None]:
+            claim = self._claims[index]
+            try:
+                if result.call.key == claim.key:
+                    encoded_results.append(self._encode(index, result))
+                    continue
+
+                # The key has changed, because the function wrote a file that is part of it.
+                moved_call = yield from self._move_claim(claim, result.call)
+                if moved_call is None:
+                    outcomes[index] = Outcome(result.value, Status.NOT_STORED)
+                else:
+                    encoded_results.append(self._encode(index, result._replace(call=moved_call)))
+            except TierclusterError as error:
+                outcomes[index] = self._context.report_not_stored(result.value, error)
+
+        return encoded_results, outcomes
+
+    def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
 
         The result then hits for as long as those files stay as the function has left them.
@@ -258,135 +343,201 @@ class Load:
         Returns:
             The call with the variant chosen under the new key; None if the claim has failed.
         """
-        (choice,) = yield from self._results.variants.choose([after], always=self._is_miss)
-        is_moved = yield from claim.move_to(choice.call.key, is_exclusive=self._turn.is_exclusive)
-        return choice.call if is_moved else None
+        (choice,) = yield from self._context.variants.choose([changed_call], always=self._is_miss)
+        is_exclusive = self._lock_state.is_exclusive
+        has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
+        return choice.call if has_moved else None
 
-    def _encode(self, at: int, result: Computed) -> _Encoded:
-        claim = self._claims[at]
-        api = self._api
-        results = self._results
-        value, call, metadata = result
-        buffers, inputs, finish = draft_of(api.values, value, claim.encoded_key)
-        trace = metadata.trace
-        if inputs := (*inputs, *self._doubles):
-            trace = results.keys.scheme.input_checker.add_inputs(trace, inputs)
-        if contains_path(self._checkout, value, buffers):
-            trace = results.keys.scheme.input_checker.tie_to_checkout(trace)
+    def _encode(self, index: int, result: Storable) -> _Encoded:
+        """Serialize a result, together with the list of inputs that a later hit must check."""
+        input_checker = self._context.keys.scheme.input_checker
+        encoded_key = self._claims[index].encoded_key
+        buffers, pickle_inputs, finish = draft_of(self._api.values, result.value, encoded_key)
+
+        # Serializing can reveal more that the result depends on, such as the classes in a pickle.
+        trace = result.metadata.trace
+        extra_inputs = (*pickle_inputs, *self._test_doubles)
+        if extra_inputs:
+            trace = input_checker.add_inputs(trace, extra_inputs)
+        # A result with a path into this copy of the project would be wrong in another copy.
+        if contains_path(self._checkout_paths, result.value, buffers):
+            trace = input_checker.tie_to_checkout(trace)
+
+        metadata = result.metadata
         if trace:
-            metadata = metadata._replace(trace=results.trust.signed(call, trace))
-        data, flags = api.entry(*finish(metadata.trace), metadata, is_bulk=len(self._calls) > 1)
-        return _Encoded(at, result, data, flags, sum(map(len, buffers)))
+            metadata = metadata._replace(trace=self._context.trust.signed(result.call, trace))
 
-    def _with_records(self, ready: Sequence[_Encoded], previews: Sequence[str]) -> list[_Write]:
-        # A short loop for each step is quicker than one long loop for all steps.
-        explainer = self._results.explainer
+        payload, payload_flags = finish(metadata.trace)
+        is_batch = len(self._calls) > 1
+        data, flags = self._api.entry(payload, payload_flags, metadata, is_bulk=is_batch)
+        return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
+
+    def _build_writes(
+        self, encoded_results: Sequence[_Encoded], previews: Sequence[str]
+    ) -> list[_Write]:
+        """Pair each serialized result with its record, which describes it in listings."""
+        # For a large batch, one short loop for each step is measurably quicker than one long loop.
+        explainer = self._context.explainer
         records = [
-            explainer.record_of(result.call, previews[at], size_bytes, result.metadata, self._ttl_s)
-            for at, result, _, _, size_bytes in ready
+            explainer.build_record(
+                encoded.result.call,
+                preview=previews[encoded.call_index],
+                size_bytes=encoded.size_bytes,
+                metadata=encoded.result.metadata,
+                ttl_s=self._ttl_s,
+            )
+            for encoded in encoded_results
         ]
-        attachments = list(map(explainer.catalog.attachment_for, records))
-        columns = zip(ready, records, attachments, strict=True)
-        return [
-            _Write(Entry(self._claims[at], data, flags, attachment), result.metadata, record)
-            for (at, result, data, flags, _), record, attachment in columns
-        ]
+        attachments = [explainer.catalog.attachment_for(record) for record in records]
+
+        writes = []
+        for encoded, record, attachment in zip(encoded_results, records, attachments, strict=True):
+            claim = self._claims[encoded.call_index]
+            entry = Entry(claim, encoded.data, encoded.flags, attachment)
+            writes.append(_Write(entry, encoded.result.metadata, record))
+        return writes
 
     def _store(
-        self, ready: Sequence[_Encoded], writes: Sequence[_Write]
+        self, encoded_results: Sequence[_Encoded], writes: Sequence[_Write]
     ) -> Procedure[dict[int, Outcome]]:
-        """Store the results of one request, and return what has become of each, by its position."""
-        explainer = self._results.explainer
-        _, call, metadata = ready[0].result
-        writer = _Writer(self._api, explainer, self._results.keys.scheme.symbols(call), self._ttl_s)
+        """Store results in one request, and return the outcome of each by the index of its call."""
+        first = encoded_results[0].result  # all have the same code version and cost
+        symbols = self._context.keys.scheme.symbols(first.call)
+        writer = _Writer(self._api, self._context.explainer, symbols, self._ttl_s)
+
         outcomes = {}
         try:
-            yield from self._turn.retrying(self._api, lambda _: writer.now(writes), metadata.cost_s)
+            yield from self._lock_state.store_with_retries(
+                self._api, lambda is_retry: writer.store(writes), first.metadata.cost_s
+            )
         except TierclusterError as error:
-            for encoded, write in zip(ready, writes, strict=True):
-                if not write.entry.claim.is_taken:  # its owner has answered
-                    continue
-                if isinstance(error, FAILURES) and writer.keep(write, self._turn.end):
-                    outcomes[encoded.at] = Outcome(encoded.result.value, Fate.KEPT)
-                else:
-                    outcomes[encoded.at] = self._results.failed(encoded.result.value, error)
-        yield from writer.note_stored(writes)
-        for encoded in ready:
-            is_stored = self._claims[encoded.at].state is State.STORED
-            fate = Fate.STORED if is_stored else Fate.SUPERSEDED
-            outcomes.setdefault(encoded.at, Outcome(encoded.result.value, fate))
+            outcomes = self._handle_failed_store(error, writer, encoded_results, writes)
+        yield from writer.record_stored(writes)
+
+        for encoded in encoded_results:
+            if encoded.call_index not in outcomes:
+                is_stored = self._claims[encoded.call_index].state is State.STORED
+                status = Status.STORED if is_stored else Status.SUPERSEDED
+                outcomes[encoded.call_index] = Outcome(encoded.result.value, status)
+        return outcomes
+
+    def _handle_failed_store(
+        self,
+        error: TierclusterError,
+        writer: _Writer,
+        encoded_results: Sequence[_Encoded],
+        writes: Sequence[_Write],
+    ) -> dict[int, Outcome]:
+        """Queue the unstored results for after the outage, or else report that they are not cached.
+
+        Returns:
+            The outcome of each affected result, by the index of its call.
+        """
+        is_outage = isinstance(error, FAILURES)
+        outcomes = {}
+        for encoded, write in zip(encoded_results, writes, strict=True):
+            # A request can go to several nodes. Skip the results whose node did answer.
+            if not write.entry.claim.is_taken:
+                continue
+
+            value = encoded.result.value
+            if is_outage and writer.defer(write, on_done=self._lock_state.give_up):
+                outcomes[encoded.call_index] = Outcome(value, Status.DEFERRED)
+            else:
+                outcomes[encoded.call_index] = self._context.report_not_stored(value, error)
         return outcomes
 
 
-class _Writer(NamedTuple):
+@dataclass(slots=True)
+class _Writer:
     """Stores encoded results, now or after an outage.
 
     Attributes:
-        symbols: The fingerprints of the code and globals that computed the results, by label.
+        symbols: The hashes of the code and globals that computed the results, by label.
     """
 
     api: Api
     explainer: Explainer
-    symbols: dict[str, bytes]
+    symbols: Mapping[str, bytes]
     ttl_s: float | None
 
-    def now(self, writes: Sequence[_Write]) -> Procedure[None]:
+    def store(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Store the results of one request, as `claims.store` does."""
-        tokens = {
+        # A persistent result would be useless after a restart if the tokens of its tags were lost.
+        tokens_to_persist = {
             token: None
-            for entry, metadata, _ in writes
-            if entry.flags & PERSISTENT and not metadata.has_persistent_tokens
-            for token in metadata.tokens
+            for write in writes
+            if write.entry.flags & PERSISTENT and not write.metadata.has_persistent_tokens
+            for token in write.metadata.tokens
         }
-        if tokens:
-            yield from self.api.persist_tokens(PERSISTENT, Metadata((*tokens,), is_optional=True))
+        if tokens_to_persist:
+            metadata = Metadata(tuple(tokens_to_persist), is_optional=True)
+            yield from self.api.persist_tokens(PERSISTENT, metadata)
+
         entries = [write.entry for write in writes]
         yield from claims.store(self.api, entries, self.ttl_s, writes[0].metadata.cost_s)
 
-    def note_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
+    def record_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
-        if stored := [write for write in writes if write.entry.claim.state is State.STORED]:
+        stored = [write for write in writes if write.entry.claim.state is State.STORED]
+        if stored:
             records = {write.entry.claim.key: write.record for write in stored}
-            yield from self.explainer.note_stored(records, self.symbols, stored[0].entry.flags)
+            yield from self.explainer.remember_stored(records, self.symbols, stored[0].entry.flags)
 
-    def keep(self, write: _Write, end: Callable[[], None]) -> bool:
+    def defer(self, write: _Write, on_done: Callable[[], None]) -> bool:
         """Queue a costly result to be stored after an outage, and return whether it was queued.
 
         Args:
-            write: The result. The client's `Gate` keeps a copy, if it has room.
-            end: Called once the result has been stored or given up.
+            write: The result. The client's circuit breaker keeps a copy, if it has room.
+            on_done: Called once the result has been stored or given up.
         """
-        gate = self.api.gate
-        entry, metadata, record = write
-        is_costly = metadata.cost_s >= COSTLY_S or entry.flags & PERSISTENT
-        if not (gate.is_shut and is_costly and gate.has_room(record.size_bytes)):
+        breaker = self.api.gate
+        is_in_outage = breaker.is_shut
+        is_worth_keeping = write.metadata.cost_s >= COSTLY_S or write.entry.flags & PERSISTENT
+        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.record.size_bytes)):
             return False
+
         try:
-            copy = write._replace(entry=entry._replace(data=_copied(entry.data)))
+            entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
         except MemoryError:
             return False
-        store = partial(self.late, copy, monotonic())
-        return gate.keep(Kept(record.size_bytes, metadata.cost_s, entry.claim.store_id, store, end))
 
-    def late(self, write: _Write, kept_at: float) -> Procedure[bool]:
+        deferred = Kept(
+            size_bytes=write.record.size_bytes,
+            cost_s=write.metadata.cost_s,
+            store_id=write.entry.claim.store_id,
+            store=partial(self._store_deferred, write._replace(entry=entry_copy), monotonic()),
+            end=on_done,
+        )
+        return breaker.keep(deferred)
+
+    def _store_deferred(self, write: _Write, deferred_at: float) -> Procedure[bool]:
         """Store a result after an outage for the rest of its TTL, and return whether that worked.
 
-        The result is dropped if this client has tried to invalidate it meanwhile.
+        The result is dropped if it has expired, or this client has tried to invalidate it.
         """
-        api = self.api
         claim = write.entry.claim
-        ttl_s = None if self.ttl_s is None else self.ttl_s - (monotonic() - kept_at)
-        tokens = api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
-        is_hidden = any(map(api.unconfirmed.hides, (claim.encoded_key, *tokens)))
-        if is_hidden or (ttl_s is not None and ttl_s <= 0):
+        remaining_ttl_s = None
+        if self.ttl_s is not None:
+            remaining_ttl_s = self.ttl_s - (monotonic() - deferred_at)
+
+        has_expired = remaining_ttl_s is not None and remaining_ttl_s <= 0
+        if self._has_pending_invalidation(write) or has_expired:
             yield from claims.withdraw([claim])
             return False
-        yield from self._replace(ttl_s=ttl_s).now([write])
-        yield from self.note_stored([write])
+
+        yield from replace(self, ttl_s=remaining_ttl_s).store([write])
+        yield from self.record_stored([write])
         return claim.state is State.STORED
 
+    def _has_pending_invalidation(self, write: _Write) -> bool:
+        """Return whether a delete of the result's key, or of one of its tags, is still queued."""
+        tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
+        keys = [write.entry.claim.encoded_key, *tag_keys]
+        return any(self.api.unconfirmed.hides(key) for key in keys)
 
-def _copied(data: bytes | Large) -> bytes | Large:
+
+def _copy_data(data: bytes | Large) -> bytes | Large:
     """Return encoded data that shares no memory with the result.
 
     The buffers of a large result are the memory of its arrays, which the caller may change.

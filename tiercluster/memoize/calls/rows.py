@@ -1,7 +1,8 @@
 """Splits the result of a batched function into one row for each item, and joins rows again.
 
-A row is the kind of the result and the item's share of it, because a call whose items all hit must
-return the type that the function would. The share of an array or a table keeps its first axis.
+A row holds the name of the result's type and the item's part of the result, because a call whose
+items all hit must return the type that the function would. The part of an array or a table keeps
+its first axis, with a length of one.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.values.classes import package_of
 
-Row = list[Any]
+Row = list[Any]  # [type name, part]; it is a plain list because it is stored like this
 
-SEQUENCES: Final = {"builtins.list": list, "builtins.tuple": tuple}
-_LABELLED = " with labels"  # ends the kind of a pandas result whose index belongs to its items
+_SEQUENCE_TYPES: Final = frozenset(("builtins.list", "builtins.tuple"))
+_WITH_LABELS = " with labels"  # ends the type name of a pandas result whose index names its items
 # The dtypes that pandas gives to a column of Python's values, depending on which are among them.
-_INFERRED = frozenset(("bool", "int64", "float64", "str", "object"))
+_INFERRED_DTYPES = frozenset(("bool", "int64", "float64", "str", "object"))
+_DIFFERENT_DTYPES = "returns different dtypes for different batches"
 
 
 class Unsplittable(Exception):
@@ -34,130 +36,213 @@ class Unsplittable(Exception):
         self.result = result
 
 
-class _Form(NamedTuple):
-    """How to take one item's share out of a type of result, and how to join shares.
+class _ResultType(NamedTuple):
+    """How to take one item's part out of a type of result, and how to join such parts.
 
-    A share is a copy, because the function may fill the same array again for the next batch.
+    A part is a copy, because the function may fill the same array again for the next batch.
     """
 
-    share: Callable[[Any, int], Any]
-    join: Callable[[list[Any]], Any]
+    take_part: Callable[[Any, int], Any]
+    join_parts: Callable[[list[Any]], Any]
 
 
 def library_of(value: Any) -> str:
     return package_of(type(value))
 
 
-def split(result: Any, items: Sequence[Any], columns: Sequence[Any], function: str) -> list[Row]:
+def is_table(value: Any) -> bool:
+    """Return whether a value is a table with named columns, such as a DataFrame."""
+    return hasattr(type(value), "columns")
+
+
+def is_pandas(value: Any) -> bool:
+    """Return whether a value is indexed like a DataFrame or a Series of pandas."""
+    return hasattr(type(value), "iloc")
+
+
+# --- splitting ------------------------------------------------------------------------------------
+
+
+def split(
+    result: Any, items: Sequence[Any], split_arguments: Sequence[Any], function_name: str
+) -> list[Row]:
     """Split the result of a batch into one row for each item.
 
     Args:
         result: What the function has returned.
         items: The items of the batch.
-        columns: The arguments that were split with the items.
-        function: The function's name, for messages.
+        split_arguments: The other arguments that have one element for each item.
+        function_name: The function's name, for messages.
 
     Raises:
         TypeError: The result's type has no rows.
         ValueError: The numbers of rows and items differ.
         Unsplittable: It is unclear which row belongs to which item.
     """
-    kind = f"{library_of(result)}.{type(result).__name__}"
-    if kind not in _FORMS or not getattr(result, "ndim", 1):
+    library = library_of(result)
+    type_name = f"{library}.{type(result).__name__}"
+    if type_name not in _RESULT_TYPES or _is_scalar_array(result):
         raise TypeError(
-            f"{function} returned a {type(result).__name__}; a batched function must return a "
+            f"{function_name} returned a {type(result).__name__}; a batched function must return a "
             "list, a tuple, an array, a tensor, a table or a sparse matrix, with one element or "
             "row for each item"
         )
-    count = count_of(result)
-    if count != len(items):
-        raise ValueError(f"{function} returned {count} results for {len(items)} items")
-    if type(result) is tuple and count > 1 and all(_is_column(member, count) for member in result):
+
+    row_count = count_rows(result)
+    if row_count != len(items):
+        raise ValueError(f"{function_name} returned {row_count} results for {len(items)} items")
+    if _may_be_tuple_of_columns(result):
         raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
-    if library_of(result) == "pandas" and _has_labels(result, items, columns):
-        kind += _LABELLED
-    if library_of(result) == "scipy":
-        result = result.tocsr()  # not all formats can be sliced
-    return [[kind, _FORMS[kind].share(result, at)] for at in range(count)]
+
+    if library == "pandas" and _index_identifies_items(result, items, split_arguments):
+        type_name += _WITH_LABELS
+    if library == "scipy":
+        result = result.tocsr()  # not all sparse formats can be sliced
+
+    take_part = _RESULT_TYPES[type_name].take_part
+    return [[type_name, take_part(result, index)] for index in range(row_count)]
 
 
-def count_of(result: Any) -> int:
+def count_rows(result: Any) -> int:
     """Return the number of rows in a result, even in a sparse matrix, which has no `len`."""
     return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
 
 
-def _is_column(value: Any, count: int) -> bool:
-    shape = (len(value),) if type(value) is list else getattr(value, "shape", ())
-    return tuple(shape[:1]) == (count,)
+def _is_scalar_array(result: Any) -> bool:
+    return getattr(result, "ndim", None) == 0
+
+
+def _may_be_tuple_of_columns(result: Any) -> bool:
+    """Return whether a tuple is square, like ``(labels, scores)`` for a batch of two items."""
+    if type(result) is not tuple or len(result) < 2:
+        return False
+    return all(_has_length(member, len(result)) for member in result)
+
+
+def _has_length(value: Any, length: int) -> bool:
+    """Return whether a value is a list or an array with this many rows."""
+    if type(value) is list:
+        return len(value) == length
+    shape = getattr(value, "shape", ())
+    return tuple(shape[:1]) == (length,)
 
 
 def is_default_index(index: Any) -> bool:
-    """Whether this index of pandas only numbers the rows."""
-    is_range = type(index).__name__ == "RangeIndex" and index.name is None
-    return is_range and (index.start, index.stop) == (0, len(index))
+    """Return whether this index of pandas only numbers the rows."""
+    is_unnamed_range = type(index).__name__ == "RangeIndex" and index.name is None
+    return is_unnamed_range and index.start == 0 and index.stop == len(index)
 
 
-def _has_labels(result: Any, items: Sequence[Any], columns: Sequence[Any]) -> bool:
-    """Return True if a pandas result's index identifies the items; False if it numbers rows."""
-    index = result.index
-    if is_default_index(index):
+def _index_identifies_items(
+    result: Any, items: Sequence[Any], split_arguments: Sequence[Any]
+) -> bool:
+    """Return True if a pandas result's index identifies the items; False if it only numbers rows.
+
+    Raises:
+        Unsplittable: The rows are in the wrong order, or the index could be either kind.
+    """
+    if is_default_index(result.index):
         return False
-    labels = index.tolist()
-    inherited = [column.index for column in columns if hasattr(type(column), "iloc")]
-    keys = [item for item in items if type(item) in (str, int)]
-    for known in (keys, *(other.tolist() for other in inherited if not is_default_index(other))):
-        if labels == known:
+
+    labels = result.index.tolist()
+    for input_labels in _labels_of_inputs(items, split_arguments):
+        if labels == input_labels:
             return True
-        if len(known) == len(labels) and set(known) == set(labels):
+        if len(labels) == len(input_labels) and set(labels) == set(input_labels):
             raise Unsplittable("returns its rows in another order than its items", result)
-    if index.dtype.kind not in "iu":
+
+    has_integer_labels = result.index.dtype.kind in "iu"
+    if not has_integer_labels:
         return True
-    is_counting = labels == list(range(len(items)))
-    if index.name is None and is_counting:
+    return _integer_index_identifies_items(result, items)
+
+
+def _labels_of_inputs(items: Sequence[Any], split_arguments: Sequence[Any]) -> Iterator[list[Any]]:
+    """Yield what a result's index may come from: the items, and each argument's index."""
+    yield [item for item in items if type(item) in (str, int)]
+    for argument in split_arguments:
+        if is_pandas(argument) and not is_default_index(argument.index):
+            yield argument.index.tolist()
+
+
+def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
+    """Decide whether an index of integers holds ids, or just the positions in the batch."""
+    is_named = result.index.name is not None
+    counts_from_zero = result.index.tolist() == list(range(len(items)))
+
+    if counts_from_zero and not is_named:
         return False
-    if index.name is not None and (not is_counting or _counts([[item] for item in items])):
+    # A named index may count from zero by coincidence, if the items' own ids do so too.
+    if is_named and (not counts_from_zero or _are_numbered(items)):
         return True
     raise Unsplittable("returns an index of numbers that may depend on the batch", result)
 
 
-def has_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
-    """Return whether a field of the results seems to be each item's index in the batch.
+def contain_batch_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
+    """Return whether a field of the results seems to be each item's position in the batch.
 
     Such a field counts up from 0 or 1. The answer is False if the items themselves do so too.
     """
-    return _counts([element(row) for row in rows]) and not _counts([[item] for item in items])
+    return _has_counting_field([element_of(row) for row in rows]) and not _are_numbered(items)
 
 
-def _counts(records: Sequence[Any]) -> bool:
+def _are_numbered(items: Sequence[Any]) -> bool:
+    """Return whether the items, or a field of them, count up from 0 or 1."""
+    return _has_counting_field([[item] for item in items])
+
+
+def _has_counting_field(records: Sequence[Any]) -> bool:
     """Return whether some field numbers the records consecutively, from 0 or 1."""
-    fields = zip(*(list(_fields(record)) for record in records), strict=False)
-    numbers = [list(field) for field in fields if {*map(type, field)} == {int}]
-    positions = [[*range(start, start + len(records))] for start in (0, 1)]
-    return any(field in positions for field in numbers)
+    from_zero = tuple(range(len(records)))
+    from_one = tuple(range(1, len(records) + 1))
+
+    fields_by_record = [list(_fields_of(record)) for record in records]
+    for values in zip(*fields_by_record, strict=False):
+        are_integers = all(type(value) is int for value in values)
+        if are_integers and values in (from_zero, from_one):
+            return True
+    return False
 
 
-def _fields(record: Any, levels: int = 2) -> Iterator[Any]:
+def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
+    """Yield the values in a dict, list, tuple or one-row DataFrame, flattening two levels."""
     if type(record).__name__ == "DataFrame":
-        yield from (record[name].to_numpy().tolist()[0] for name in record.columns)
-    elif isinstance(record, dict | list | tuple) and levels:
+        for name in record.columns:
+            yield record[name].to_numpy().tolist()[0]
+    elif isinstance(record, dict | list | tuple) and depth < 2:
         members = record.values() if isinstance(record, dict) else record
         for member in members:
-            yield from _fields(member, levels - 1)
-    elif levels < 2:
+            yield from _fields_of(member, depth + 1)
+    elif depth > 0:  # a record that is a single value has no fields
         yield record
+
+
+# --- single rows ----------------------------------------------------------------------------------
 
 
 def is_row(value: Any) -> bool:
     """Return whether a cached value is a row. A custom key may hold another writer's value."""
-    return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in _FORMS
+    if type(value) is not list or len(value) != 2:
+        return False
+    type_name = value[0]
+    return type(type_name) is str and type_name in _RESULT_TYPES
 
 
-def element(row: Row) -> Any:
+def is_from_sequence(row: Row) -> bool:
+    """Return whether a row was taken from a list or a tuple."""
+    type_name, _ = row
+    return type_name in _SEQUENCE_TYPES
+
+
+def element_of(row: Row) -> Any:
     """Return a row as ``result[i]`` would be. Tables and sparse matrices keep both axes."""
-    kind, share = row
-    if kind in SEQUENCES or kind.startswith("scipy.") or hasattr(type(share), "columns"):
-        return share
-    return share.iloc[0] if kind.startswith("pandas.") else share[0]
+    type_name, part = row
+    if type_name in _SEQUENCE_TYPES or type_name.startswith("scipy.") or is_table(part):
+        return part
+    return part.iloc[0] if type_name.startswith("pandas.") else part[0]
+
+
+# --- joining --------------------------------------------------------------------------------------
 
 
 def join(rows: Sequence[Row]) -> Any:
@@ -166,45 +251,53 @@ def join(rows: Sequence[Row]) -> Any:
     Raises:
         Unsplittable: The rows differ in type, shape, columns or dtypes.
     """
-    kind = rows[0][0]
-    shares = [row[1] for row in rows]
-    if any(row[0] != kind for row in rows):
+    type_names = {type_name for type_name, _ in rows}
+    if len(type_names) > 1:
         raise Unsplittable("returns different types for different batches")
-    if kind not in SEQUENCES and len({share.shape for share in shares}) > 1:
+    type_name = type_names.pop()
+
+    parts = [part for _, part in rows]
+    if type_name not in _SEQUENCE_TYPES and len({part.shape for part in parts}) > 1:
         raise Unsplittable("returns rows of different shapes for different batches")
-    if hasattr(type(shares[0]), "columns") and len({_column_names(share) for share in shares}) > 1:
+    if is_table(parts[0]) and len({_column_names(part) for part in parts}) > 1:
         raise Unsplittable("returns different columns for different batches")
-    return _FORMS[kind].join(shares)
+
+    return _RESULT_TYPES[type_name].join_parts(parts)
 
 
 def _column_names(table: Any) -> tuple[Any, ...]:
     return tuple(table.column_names if library_of(table) == "pyarrow" else table.columns)
 
 
-def _pandas_share(result: Any, at: int) -> Any:
-    return result.iloc[[at]]
+def _join_arrays(parts: list[Any]) -> Any:
+    return import_module(library_of(parts[0])).concatenate(parts)
 
 
-def _numbered_pandas(shares: list[Any]) -> Any:
-    return _labelled_pandas(shares).reset_index(drop=True)
+def _join_and_renumber_pandas(parts: list[Any]) -> Any:
+    return _join_pandas(parts).reset_index(drop=True)
 
 
-def _labelled_pandas(shares: list[Any]) -> Any:
+def _join_pandas(parts: list[Any]) -> Any:
+    return _join_data_frames(parts) if parts[0].ndim == 2 else _join_series(parts)
+
+
+def _join_data_frames(frames: list[Any]) -> Any:
+    """Concatenate one-row DataFrames, with the dtypes that a single batch would have had."""
     pandas = import_module("pandas")
-    is_frame = shares[0].ndim == 2
-    dtypes = {tuple(share.dtypes) if is_frame else (share.dtype,) for share in shares}
-    if len(dtypes) == 1:
-        return pandas.concat(shares)
-    if not is_frame:
-        return _pandas_column(shares)
-    joined = pandas.concat([share.iloc[:, :0] for share in shares])
-    for at, name in enumerate(shares[0].columns):
-        column = _pandas_column([share.iloc[:, at] for share in shares])
-        joined.insert(at, name, column.array, allow_duplicates=True)
-    return joined.set_axis(shares[0].columns, axis="columns")
+    distinct_dtypes = {tuple(frame.dtypes) for frame in frames}
+    if len(distinct_dtypes) == 1:
+        return pandas.concat(frames)
+
+    # Start with only the index, and add one column at a time so that each gets its own dtype.
+    column_names = frames[0].columns
+    joined = pandas.concat([frame.iloc[:, :0] for frame in frames])
+    for position, name in enumerate(column_names):
+        column = _join_series([frame.iloc[:, position] for frame in frames])
+        joined.insert(position, name, column.array, allow_duplicates=True)
+    return joined.set_axis(column_names, axis="columns")
 
 
-def _pandas_column(parts: list[Any]) -> Any:
+def _join_series(parts: list[Any]) -> Any:
     """Concatenate one-row Series, and infer the dtype again if their dtypes differ.
 
     A batch without a missing value has integers where another has floats, and a batch with nothing
@@ -214,60 +307,70 @@ def _pandas_column(parts: list[Any]) -> Any:
     dtypes = {part.dtype for part in parts}
     if len(dtypes) == 1:
         return pandas.concat(parts)
-    if not _INFERRED.issuperset(map(str, dtypes)):
-        raise Unsplittable("returns different dtypes for different batches")
-    index = parts[0].index.append([part.index for part in parts[1:]])
-    return pandas.Series([part.tolist()[0] for part in parts], index, name=parts[0].name)
+    if any(str(dtype) not in _INFERRED_DTYPES for dtype in dtypes):
+        raise Unsplittable(_DIFFERENT_DTYPES)
+
+    first, *others = parts
+    index = first.index.append([part.index for part in others])
+    python_values = [part.tolist()[0] for part in parts]
+    return pandas.Series(python_values, index=index, name=first.name)
 
 
-def _polars(shares: list[Any]) -> Any:
+def _join_polars(parts: list[Any]) -> Any:
     polars = import_module("polars")
-    is_frame = hasattr(type(shares[0]), "columns")
-    frames = shares if is_frame else [share.to_frame() for share in shares]
+    are_frames = is_table(parts[0])
+    frames = parts if are_frames else [series.to_frame() for series in parts]
     try:
         joined = polars.concat(frames, how="vertical_relaxed", rechunk=True)
     except polars.exceptions.PolarsError as error:
-        raise Unsplittable("returns different dtypes for different batches") from error
-    return joined if is_frame else joined.to_series()
+        raise Unsplittable(_DIFFERENT_DTYPES) from error
+    return joined if are_frames else joined.to_series()
 
 
-def _arrow(shares: list[Any]) -> Any:
+def _join_arrow_tables(parts: list[Any]) -> Any:
     pyarrow = import_module("pyarrow")
     try:
-        return pyarrow.concat_tables(shares, promote_options="permissive").combine_chunks()
+        return pyarrow.concat_tables(parts, promote_options="permissive").combine_chunks()
     except pyarrow.ArrowException as error:
-        raise Unsplittable("returns different dtypes for different batches") from error
+        raise Unsplittable(_DIFFERENT_DTYPES) from error
 
 
-def _sparse_form(name: str) -> _Form:
-    def joined(shares: list[Any]) -> Any:
+# --- the supported types --------------------------------------------------------------------------
+
+
+def _take_pandas_row(result: Any, index: int) -> Any:
+    return result.iloc[[index]]
+
+
+def _take_row(result: Any, index: int) -> Any:
+    return result[[index]]
+
+
+def _sparse_result_type(class_name: str) -> _ResultType:
+    def join_parts(parts: list[Any]) -> Any:
         sparse = import_module("scipy.sparse")
-        stack = sparse.vstack(shares, format="csr")
-        return getattr(sparse, name)(stack)
+        stacked = sparse.vstack(parts, format="csr")
+        return getattr(sparse, class_name)(stacked)
 
-    return _Form(lambda result, at: result[[at]], joined)
-
-
-def _concatenated(shares: list[Any]) -> Any:
-    return import_module(library_of(shares[0])).concatenate(shares)
+    return _ResultType(_take_row, join_parts)
 
 
-_SPARSE = [
+_SPARSE_CLASS_NAMES = [
     f"{layout}_{interface}"
     for layout in ("csr", "csc", "coo", "bsr", "dia", "dok", "lil")
     for interface in ("array", "matrix")
 ]
-_FORMS: Final = {
-    "builtins.list": _Form(list.__getitem__, list),
-    "builtins.tuple": _Form(tuple.__getitem__, tuple),
-    "numpy.ndarray": _Form(lambda result, at: result[at : at + 1].copy(), _concatenated),
-    "torch.Tensor": _Form(lambda result, at: result[at : at + 1].clone(), _concatenated),
-    "pandas.DataFrame": _Form(_pandas_share, _numbered_pandas),
-    "pandas.Series": _Form(_pandas_share, _numbered_pandas),
-    f"pandas.DataFrame{_LABELLED}": _Form(_pandas_share, _labelled_pandas),
-    f"pandas.Series{_LABELLED}": _Form(_pandas_share, _labelled_pandas),
-    "polars.DataFrame": _Form(lambda result, at: result[[at]], _polars),
-    "polars.Series": _Form(lambda result, at: result[[at]], _polars),
-    "pyarrow.Table": _Form(lambda result, at: result.take([at]), _arrow),
-    **{f"scipy.{name}": _sparse_form(name) for name in _SPARSE},
+_RESULT_TYPES: Final = {
+    "builtins.list": _ResultType(list.__getitem__, list),
+    "builtins.tuple": _ResultType(tuple.__getitem__, tuple),
+    "numpy.ndarray": _ResultType(lambda array, i: array[i : i + 1].copy(), _join_arrays),
+    "torch.Tensor": _ResultType(lambda tensor, i: tensor[i : i + 1].clone(), _join_arrays),
+    "pandas.DataFrame": _ResultType(_take_pandas_row, _join_and_renumber_pandas),
+    "pandas.Series": _ResultType(_take_pandas_row, _join_and_renumber_pandas),
+    f"pandas.DataFrame{_WITH_LABELS}": _ResultType(_take_pandas_row, _join_pandas),
+    f"pandas.Series{_WITH_LABELS}": _ResultType(_take_pandas_row, _join_pandas),
+    "polars.DataFrame": _ResultType(_take_row, _join_polars),
+    "polars.Series": _ResultType(_take_row, _join_polars),
+    "pyarrow.Table": _ResultType(lambda table, i: table.take([i]), _join_arrow_tables),
+    **{f"scipy.{name}": _sparse_result_type(name) for name in _SPARSE_CLASS_NAMES},
 }

@@ -59,22 +59,23 @@ from tiercluster.values.serialization import (
 
 T = TypeVar("T")
 
-SINGLE_FLIGHT_MARK = b"m"  # prefix of lock names
-FAILED_MARK = b"f"  # prefix of the names of failure markers
-FAILED_S = 5.0  # lifetime of a failure marker; waiting callers poll every MAX_PAUSE_S
+LOCK_NAME_PREFIX = b"m"
+FAILURE_MARKER_PREFIX = b"f"
+FAILURE_MARKER_TTL_S = 5.0  # much longer than the pause between a waiting caller's polls
 SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after its last renewal
 OVERDUE_S = 3.0  # after this long without a renewal, a waiting caller says why it waits
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
-RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
-PATIENCE = 10.0  # a waiting caller retries for at most so many times as long as it has waited
-PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PAUSE_S
-MAX_PAUSE_S = 0.2
-STORE_RETRY_S = 0.5  # between a holder's tries to store its value
-LAPSED = (
+MAX_RETRY_PERIOD_S = 10.0  # how long a caller retries while the cluster fails; outlasts a failover
+RETRY_PERIOD_PER_WAIT = 10.0  # a waiting caller retries at most this many times its wait so far
+FIRST_POLL_INTERVAL_S = 0.02
+MAX_POLL_INTERVAL_S = 0.2
+STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
+
+_LOCK_LOST_WARNING = (
     "a single-flight lock was lost. Either a node or tier failed, or the function blocks other "
     f"threads for {SINGLE_FLIGHT_LOCK_S:g} s and needs a fixed duration: lock=SECONDS"
 )
-_OVERDUE = (
+_OVERDUE_WARNING = (
     "waiting for a result whose process has stopped renewing its lock, and may have been killed. "
     "The lock expires in %.0f s"
 )
@@ -84,27 +85,27 @@ _log = logging.getLogger("tiercluster")
 _enclosing_holds: ContextVar[tuple[Hold, ...]] = ContextVar("enclosing holds", default=())
 
 
-class Fate(Enum):
-    """What has become of a value after a miss."""
+class Status(Enum):
+    """Whether the value that a miss has produced is now in the cache."""
 
-    FOUND = auto()  # another caller has stored one, so ours was not computed
+    ALREADY_CACHED = auto()  # another caller has stored one, so ours was not computed
     STORED = auto()
-    KEPT = auto()  # to be stored when the outage is over
+    DEFERRED = auto()  # to be stored when the outage is over
     SUPERSEDED = auto()  # not stored, only because its key has changed during the computation
-    UNPREPARED = auto()  # not stored, because the claim or the tokens of the tags were lacking
-    UNSTORED = auto()  # for any other reason
+    UNPREPARED = auto()  # not stored, because claiming its key or reading its tags had failed
+    NOT_STORED = auto()  # for any other reason
 
 
 class Outcome(NamedTuple):
     """The value that a miss has produced, and whether it was stored.
 
     Attributes:
-        why: The reason for `Fate.UNSTORED`, if `explain` can give one.
+        reason: Why the status is `Status.NOT_STORED`, if `explain` can tell.
     """
 
     value: Any
-    fate: Fate
-    why: str = ""
+    status: Status
+    reason: str | None = None
 
 
 class Loader(Protocol):
@@ -119,7 +120,7 @@ class Loader(Protocol):
     def read(self) -> Procedure[Just | None]:
         """Return the cached value, if there is one by now."""
 
-    def load(self, turn: Turn) -> Procedure[Outcome]:
+    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
 
     def can_prepare(self) -> Procedure[bool]:
@@ -127,44 +128,52 @@ class Loader(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
-    """A caller's turn to compute a value, with or without the single-flight lock.
+class LockState:
+    """The single-flight lock of a caller that computes a value. The default means "no lock".
 
     Attributes:
-        hold: Its latest attempt to get the lock, if any.
-        is_exclusive: It holds the lock, and a second read under the lock still missed.
-        relies_on: The encoded keys of the tokens and the claim without which the value cannot be
-            cached. Each renewal reads them, in case their node has not pinned them.
+        hold: The caller's latest attempt to get the lock, if any.
+        is_exclusive: The caller holds the lock, and a second read under the lock still missed.
+        keys_to_keep_alive: The encoded keys of the tags' tokens and of the claim, without which the
+            value cannot be cached. Each renewal of the lock reads them, so they are not evicted.
     """
 
     hold: Hold | None = None
     is_exclusive: bool = False
-    relies_on: list[bytes] = field(default_factory=list)
+    keys_to_keep_alive: list[bytes] = field(default_factory=list)
 
-    def read_tokens(
-        self, api: Api, tags: Sequence[Sequence[Key]], given: Metadata
+    def read_tag_tokens(
+        self, api: Api, tags_per_value: Sequence[Sequence[Key]], base: Metadata
     ) -> Procedure[list[Metadata] | None]:
-        """Return ``given`` with the tokens of each value's tags, which are all read together.
+        """Return the metadata for each value: ``base``, plus the current tokens of its tags.
 
-        Returns None if that fails: the values cannot be cached.
+        A tag's token changes when the tag is invalidated. If the tokens cannot be read, this
+        returns None, and the values cannot be cached.
         """
-        if not any(tags):
-            return [given] * len(tags)
-        # The tokens are read before the value is computed. Otherwise:
+        if not any(tags_per_value):
+            return [base] * len(tags_per_value)
+
+        ids_per_value = [tag_ids(tags) for tags in tags_per_value]
+        distinct_ids = list(dict.fromkeys(chain.from_iterable(ids_per_value)))
+
+        # The tokens must be read before the value is computed. Otherwise:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
-        each_ids = list(map(tag_ids, tags))
-        all_ids = list(dict.fromkeys(chain.from_iterable(each_ids)))
-        read = api.tags.metadata_of_ids(all_ids, given, api.persists(given.persist))
-        if (found := (yield from api.best_effort(with_one_timeout(read), None))) is None:
+        read = api.tags.metadata_of_ids(distinct_ids, base, api.persists(base.persist))
+        combined = yield from api.best_effort(with_one_timeout(read), fallback=None)
+        if combined is None:
             return None
-        self.relies_on.extend(api.tags.encode_keys(tag for tag, _ in found.tokens))
-        tokens = dict(zip(all_ids, found.tokens, strict=True))
-        return [found._replace(tokens=tuple(tokens[tag] for tag in ids)) for ids in each_ids]
+        self.keys_to_keep_alive.extend(api.tags.encode_keys(tag for tag, _ in combined.tokens))
+
+        token_by_id = dict(zip(distinct_ids, combined.tokens, strict=True))
+        return [
+            combined._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
+            for ids in ids_per_value
+        ]
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def while_function_runs(self) -> Iterator[None]:
         """Record our lock in `_enclosing_holds` while the function runs.
 
         If the function asks for the same key again, the inner call can then see that it would be
@@ -178,35 +187,41 @@ class Turn:
             with suppress(ValueError):  # an abandoned task is closed in another context
                 _enclosing_holds.reset(token)
 
-    def end(self) -> None:
+    def give_up(self) -> None:
         """Give up the lock once a value kept through an outage has been stored or dropped."""
         if self.hold is not None:
             self.hold.give_up()
 
-    def retrying(
-        self, api: Api, store: Callable[[bool], Procedure[T]], cost_s: float
+    def store_with_retries(
+        self, api: Api, store: Callable[[bool], Procedure[T]], compute_time_s: float
     ) -> Procedure[T]:
-        """Run ``store``, which is told whether this is a retry.
+        """Run ``store``, and retry it through a failover if other callers wait for the value.
 
-        If callers may be waiting for the value, retry the write through a failover; otherwise each
-        of them would recompute.
-
-        The retries last no longer than the computation took (``cost_s``), since recomputing would
-        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries,
-        and neither does a caller whose `Gate` is shut.
+        Otherwise each of them would compute the value again.
         """
-        is_awaited = self.is_exclusive and self.hold is not None and self.hold.is_renewed
-        timeout_s = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0
-        until = inf
+        others_may_be_waiting = self.is_exclusive and self.hold is not None and self.hold.is_renewed
+        if others_may_be_waiting:
+            # Once retrying has taken as long as the computation did, recomputing is quicker.
+            retry_period_s = min(compute_time_s, MAX_RETRY_PERIOD_S)
+        else:
+            retry_period_s = 0.0
+
+        circuit_breaker = api.gate
+        deadline = None  # the retry period starts at the first failure
         while True:
             try:
-                return (yield from store(until < inf))
+                is_retry = deadline is not None
+                return (yield from store(is_retry))
             except (Unavailable, DeadlineExceeded) as error:
-                api.gate.note(error)
-                until = min(until, monotonic() + timeout_s)
-                if monotonic() + STORE_RETRY_S > until or api.is_closed or api.gate.is_shut:
+                circuit_breaker.note(error)
+                if deadline is None:
+                    deadline = monotonic() + retry_period_s
+
+                is_out_of_time = monotonic() + STORE_RETRY_INTERVAL_S > deadline
+                if is_out_of_time or api.is_closed or circuit_breaker.is_shut:
                     raise
-            yield Pause(STORE_RETRY_S)
+
+            yield Pause(STORE_RETRY_INTERVAL_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,10 +241,10 @@ class SingleFlightLock:
         """How long the lock may be held in all."""
         return MAX_HOLD_S if self.is_renewed else self.ttl_s
 
-    def attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, Turn]:
-        """Return the `Hold` and the `Turn` for one attempt to lock a key. Nothing is sent yet."""
+    def new_attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, LockState]:
+        """Prepare one attempt to lock a key. Nothing is sent until the `Hold` is acquired."""
         hold = Hold(api.holds, lock_name(api, encoded_key), self.ttl_s, is_renewed=self.is_renewed)
-        return hold, Turn(hold, relies_on=hold.relies_on)
+        return hold, LockState(hold, keys_to_keep_alive=hold.relies_on)
 
 
 RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, is_renewed=True)
@@ -257,10 +272,13 @@ def get_or_set(
 
 def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedure[Any]:
     deadline = first_read_deadline(loader.api)
-    if (found := (yield from loader.read())) is not None:
-        return found.value
-    loader.check_run()
-    return (yield from load_missing(loader, lock, deadline)).value
+    cached = yield from loader.read()
+    if cached is not None:
+        return cached.value
+
+    loader.check_run_allowed()
+    outcome = yield from load_missing(loader, lock, deadline)
+    return outcome.value
 
 
 def first_read_deadline(api: Api) -> float:
@@ -280,7 +298,7 @@ class ValueLoader:
         self,
         api: Api,
         key: Key,
-        compute: Any,
+        value_or_function: Any,
         ttl: TTL | Default,
         tags: Sequence[Key],
         persist: bool | None,
@@ -288,36 +306,48 @@ class ValueLoader:
         self.api = api
         self.encoded_key = api.space.encode_key(key)
         self._key = key
-        self._compute = compute
+        self._value_or_function = value_or_function
         self._ttl_s = api.ttl_of(ttl)
         self._tags = tags
-        self._given = Metadata(is_optional=True, persist=persist)
+        self._base_metadata = Metadata(is_optional=True, persist=persist)
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)
 
-    def check_run(self) -> None:
+    def check_run_allowed(self) -> None:
         """Raise `NotCached` if the value would have to be computed, and that is forbidden."""
-        if callable(self._compute):
-            switches.check_run(repr(self._key), "no value could be read for this key")
+        if callable(self._value_or_function):
+            switches.check_run_allowed(repr(self._key), "no value could be read for this key")
 
-    def load(self, turn: Turn) -> Procedure[Outcome]:
-        prepared = yield from turn.read_tokens(self.api, [self._tags], self._given)
-        began = monotonic()
-        value = self._compute
+    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
+        """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
+        metadata = yield from self._read_tag_tokens(lock_state)
+
+        started_at = monotonic()
+        value = self._value_or_function
         if callable(value):
-            with turn.running():
+            with lock_state.while_function_runs():
                 value = yield Compute(value)
-        if prepared is None:
-            return Outcome(value, Fate.UNPREPARED)
-        cost_s = monotonic() - began
-        store = partial(self._store, value, prepared[0]._replace(cost_s=cost_s))
-        storing = turn.retrying(self.api, store, cost_s)
-        is_stored = yield from self.api.best_effort(storing, fallback=False)
-        return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
+
+        # Without the tokens of its tags, an invalidation could not reach the stored value.
+        if metadata is None:
+            return Outcome(value, Status.UNPREPARED)
+
+        cost_s = monotonic() - started_at
+        store_once = partial(self._store, value, metadata._replace(cost_s=cost_s))
+        store = lock_state.store_with_retries(self.api, store_once, cost_s)
+        is_stored = yield from self.api.best_effort(store, fallback=False)
+        return Outcome(value, Status.STORED if is_stored else Status.NOT_STORED)
 
     def can_prepare(self) -> Procedure[bool]:
-        return (yield from Turn().read_tokens(self.api, [self._tags], self._given)) is not None
+        metadata = yield from self._read_tag_tokens(LockState())
+        return metadata is not None
+
+    def _read_tag_tokens(self, lock_state: LockState) -> Procedure[Metadata | None]:
+        metadata = yield from lock_state.read_tag_tokens(
+            self.api, [self._tags], self._base_metadata
+        )
+        return None if metadata is None else metadata[0]
 
     def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
         """Try once to store the value, and return whether the key now has one.
@@ -340,27 +370,28 @@ def load_missing(
     """
     if lock is not None and monotonic() < deadline:
         return SingleFlight(loader, lock, deadline + lock.longest_s).load()
-    return loader.load(Turn())
+    return loader.compute_and_store(LockState())
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
     """Return the encoded key of the single-flight lock for this key."""
-    return api.space.locks().prefix + SINGLE_FLIGHT_MARK + xxh3_128_digest(encoded_key)
+    return api.space.locks().prefix + LOCK_NAME_PREFIX + xxh3_128_digest(encoded_key)
 
 
-def _failure_marker_name(api: Api, encoded_key: bytes, version: int) -> bytes:
+def _failure_marker_name(api: Api, encoded_key: bytes, lock_version: int) -> bytes:
     """Return the encoded key of the marker that says that a lock's holder stored no value.
 
-    The lock's ``version`` keeps the marker from applying to later holders.
+    The lock's version keeps the marker from applying to later holders.
     """
-    return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(encoded_key) + b"%d" % version
+    prefix = api.space.locks().prefix + FAILURE_MARKER_PREFIX
+    return prefix + xxh3_128_digest(encoded_key) + b"%d" % lock_version
 
 
 class SingleFlight:
     """One caller in a single flight, which takes the lock and computes, or waits for the holder.
 
-    The wait ends at ``_wait_until`` (monotonic seconds), and the caller then computes without the
-    lock. Setting that time to ``-inf`` ends the wait early.
+    The wait ends at ``deadline`` (monotonic seconds) at the latest, and the caller then computes
+    without the lock.
     """
 
     def __init__(self, loader: Loader, lock: SingleFlightLock, deadline: float) -> None:
@@ -368,81 +399,108 @@ class SingleFlight:
         self._api = loader.api
         self._encoded_key = loader.encoded_key
         self._lock = lock
-        self._wait_until = deadline
-        self._lock_version = 0  # at the last poll; 0: the lock was free
-        self._overdue_version = 0  # of the last lock that was reported as overdue
-        self._began = monotonic()
-        self._patience_s = 0.0  # how long failures of the cluster are tolerated
-        self._retry_until = inf  # when to stop retrying; infinite while the cluster answers
+        self._started_at = monotonic()
+        self._deadline = deadline
+        self._has_stopped_waiting = False
+
+        self._lock_version = 0  # at the last poll; an absent key has version 0
+        self._overdue_lock_version = 0  # of the last lock that was reported as overdue
+
+        self._retry_period_s = 0.0  # how long failures of the cluster are tolerated
+        self._retry_deadline: float | None = None  # None while the cluster answers
 
     def load(self) -> Procedure[Outcome]:
         """Get the value, whoever computes it: poll, and try the lock whenever it looks free."""
-        pause = PAUSE_S
-        turn = Turn()
-        while monotonic() < self._wait_until:
-            if not self._lock_version:
-                hold, turn = self._lock.attempt(self._api, self._encoded_key)
-                if (outcome := (yield from self._try_under_lock(hold, turn))) is not None:
+        poll_interval_s = FIRST_POLL_INTERVAL_S
+        lock_state = LockState()
+
+        while self._remaining_wait_s() > 0:
+            if self._lock_looks_free:
+                hold, lock_state = self._lock.new_attempt(self._api, self._encoded_key)
+                outcome = yield from self._try_to_lock_and_load(hold, lock_state)
+                if outcome is not None:
                     return outcome
-            if (left := self._wait_until - monotonic()) > 0:
-                yield Pause(min(pause, left))
-                pause = min(pause * 1.5, MAX_PAUSE_S)
-                if (found := (yield from self._tolerating_outage(self._poll()))) is not None:
-                    return Outcome(found.value, Fate.FOUND)
-        return (yield from self._loader.load(turn))
 
-    def _tolerating_outage(self, procedure: Procedure[T]) -> Procedure[T | None]:
-        """Run one step of the wait, and return None if the cluster fails.
+            remaining_s = self._remaining_wait_s()
+            if remaining_s <= 0:
+                break
+            yield Pause(min(poll_interval_s, remaining_s))
+            poll_interval_s = min(poll_interval_s * 1.5, MAX_POLL_INTERVAL_S)
 
-        Failures are tolerated for a while; otherwise one failover would make all waiting callers
-        compute. The longer the caller has waited, the costlier the function must be, so the longer
-        that is, up to RETRY_TIMEOUT_S. Then the wait ends: the caller computes the value, or with
-        ``on_error="raise"`` raises the error.
+            cached = yield from self._tolerating_outage(self._poll())
+            if cached is not None:
+                return Outcome(cached.value, Status.ALREADY_CACHED)
+
+        # Waiting is no longer worthwhile, so compute without the lock.
+        return (yield from self._loader.compute_and_store(lock_state))
+
+    @property
+    def _lock_looks_free(self) -> bool:
+        return self._lock_version == 0
+
+    def _remaining_wait_s(self) -> float:
+        return 0.0 if self._has_stopped_waiting else self._deadline - monotonic()
+
+    def _tolerating_outage(self, request: Procedure[T]) -> Procedure[T | None]:
+        """Make one request while waiting for the value, and return None if the cluster fails.
+
+        Failures are tolerated for a while, since otherwise one failover would make all waiting
+        callers compute. After that the wait ends, or with ``on_error="raise"`` the error is raised.
         """
         try:
-            result = yield from with_deadline(self._wait_until, procedure)
-        except AccessDenied:  # a caller that may only read takes no lock
-            self._wait_until = -inf
+            result = yield from with_deadline(self._deadline, request)
+        except AccessDenied:  # a caller that may only read cannot take the lock
+            self._has_stopped_waiting = True
             return None
         except TierclusterError as error:
-            self._retry_until = min(self._retry_until, monotonic() + self._patience_s)
-            if monotonic() >= min(self._retry_until, self._wait_until) or self._api.is_closed:
+            if not self._should_retry_after_failure():
                 if not self._api.computes_despite(error):
                     raise
-                self._wait_until = -inf
+                self._has_stopped_waiting = True
             return None
-        self._patience_s = min(PATIENCE * (monotonic() - self._began), RETRY_TIMEOUT_S)
-        self._retry_until = inf
+
+        # The longer we have waited, the costlier the function is, and the more retrying is worth.
+        waited_s = monotonic() - self._started_at
+        self._retry_period_s = min(RETRY_PERIOD_PER_WAIT * waited_s, MAX_RETRY_PERIOD_S)
+        self._retry_deadline = None
         return result
 
-    def _poll(self) -> Procedure[Just | None]:
-        """Return the value if it has been stored by now; otherwise check the lock, and return None.
+    def _should_retry_after_failure(self) -> bool:
+        """Return whether the retry period still lasts. It starts at the first failure in a row."""
+        if self._retry_deadline is None:
+            self._retry_deadline = monotonic() + self._retry_period_s
+        has_time_left = monotonic() < min(self._retry_deadline, self._deadline)
+        return has_time_left and not self._api.is_closed
 
-        The wait ends if the holder has left a failure marker. It also ends if the holder is a
-        function that has called us, directly or not, because waiting for it would be a deadlock.
-        """
-        if (found := (yield from self._loader.read())) is not None:
-            return found
-        api = self._api
-        encoded_key = self._encoded_key
-        name = lock_name(api, encoded_key)
-        peek = PeekOp((name, _failure_marker_name(api, encoded_key, self._lock_version)))
+    def _poll(self) -> Procedure[Just | None]:
+        """Return the value if it has been stored by now. Otherwise check on the lock's holder."""
+        cached = yield from self._loader.read()
+        if cached is not None:
+            return cached
+
+        lock_key = lock_name(self._api, self._encoded_key)
+        marker_key = _failure_marker_name(self._api, self._encoded_key, self._lock_version)
+        peek = PeekOp((lock_key, marker_key))
         yield peek
-        self._lock_version = peek.versions[0]
-        self._report_if_overdue(peek.ttls[0])
-        is_ours = any(hold.encoded_key == name and hold.is_held for hold in _enclosing_holds.get())
-        if is_ours or peek.versions[1] > 0:
-            self._wait_until = -inf
+        self._lock_version, marker_version = peek.versions
+        self._warn_if_overdue(lock_ttl_s=peek.ttls[0])
+
+        # Waiting for a function that has called us, directly or not, would be a deadlock.
+        has_holder_failed = marker_version > 0
+        if has_holder_failed or _is_held_by_enclosing_call(lock_key):
+            self._has_stopped_waiting = True
         return None
 
-    def _report_if_overdue(self, left_s: float | None) -> None:
+    def _warn_if_overdue(self, lock_ttl_s: float | None) -> None:
         """Warn once if the holder seems dead, or the wait for its lock would look like a hang."""
-        is_overdue = self._lock.is_renewed and left_s and left_s < self._lock.ttl_s - OVERDUE_S
-        if is_overdue and self._lock_version != self._overdue_version:
-            self._overdue_version = self._lock_version
-            _log.warning(_OVERDUE, left_s)
+        if not self._lock.is_renewed or not lock_ttl_s:
+            return
+        is_overdue = lock_ttl_s < self._lock.ttl_s - OVERDUE_S
+        if is_overdue and self._lock_version != self._overdue_lock_version:
+            self._overdue_lock_version = self._lock_version
+            _log.warning(_OVERDUE_WARNING, lock_ttl_s)
 
-    def _try_under_lock(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
+    def _try_to_lock_and_load(self, hold: Hold, lock_state: LockState) -> Procedure[Outcome | None]:
         """Ask for the lock once, and load the value if it is granted.
 
         Returns:
@@ -451,44 +509,47 @@ class SingleFlight:
         """
         outcome = None
         try:
-            if (yield from self._tolerating_outage(hold.acquire())):
-                outcome = yield from self._load_under(hold, turn)
+            is_granted = yield from self._tolerating_outage(hold.acquire())
+            if is_granted:
+                outcome = yield from self._load_under_lock(hold, lock_state)
             return outcome
         finally:
-            if outcome is None or not _stays_locked(hold, outcome):
+            if outcome is None or not _must_stay_locked(hold, outcome):
                 hold.give_up()
 
-    def _load_under(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
-        """Read the key again and, if it is still missing, compute the value.
+    def _load_under_lock(self, hold: Hold, lock_state: LockState) -> Procedure[Outcome | None]:
+        """Read the key again, compute the value if it is still missing, and release the lock.
 
-        Then release the lock, with a failure marker if the function raised or its value is not
-        cacheable.
-
-        Without the second read, a value that the previous holder stored after our miss would be
-        computed again. None if a lock of fixed duration expired during that read.
+        Return None if a lock of fixed duration has expired before the computation could begin.
         """
         try:
-            found = yield from self._loader.read()
-            has_expired = not hold.is_renewed and monotonic() >= hold.asked_at + hold.ttl_s
-            if found is not None or has_expired:
+            # The previous holder may have stored the value after our miss.
+            cached = yield from self._loader.read()
+            if cached is not None:
                 yield from self._release(hold)
-                return None if found is None else Outcome(found.value, Fate.FOUND)
-            turn = replace(turn, is_exclusive=True)
-            outcome = yield from self._loader.load(turn)
-            is_cacheable = yield from self._is_cacheable(outcome.fate)
-        except GeneratorExit:  # no further steps will be run
+                return Outcome(cached.value, Status.ALREADY_CACHED)
+            if _has_fixed_lock_expired(hold):
+                yield from self._release(hold)
+                return None
+
+            lock_state = replace(lock_state, is_exclusive=True)
+            outcome = yield from self._loader.compute_and_store(lock_state)
+            is_cacheable = yield from self._is_cacheable(outcome.status)
+        except GeneratorExit:  # no further requests can be made
             raise
         except BaseException as error:
-            has_failed = isinstance(error, Exception) and turn.is_exclusive
-            yield from self._release(hold, has_failed=has_failed)
+            # A cancellation, or an error before the computation, is not the function's fault.
+            has_function_failed = isinstance(error, Exception) and lock_state.is_exclusive
+            yield from self._release(hold, leave_failure_marker=has_function_failed)
             raise
-        if _stays_locked(hold, outcome):
+
+        if _must_stay_locked(hold, outcome):
             hold.let_expire()
         else:
-            yield from self._release(hold, has_failed=not is_cacheable)
+            yield from self._release(hold, leave_failure_marker=not is_cacheable)
         return outcome
 
-    def _is_cacheable(self, fate: Fate) -> Procedure[bool]:
+    def _is_cacheable(self, status: Status) -> Procedure[bool]:
         """Return whether the value was cached, or the next holder's value would be.
 
         If not, the waiting callers gain nothing from the lock, and are told so by a failure marker.
@@ -496,36 +557,43 @@ class SingleFlight:
         A failover at the start of a long function leaves this value uncached, but is probably over
         by now. Then only one of the waiting callers should compute next, not all of them.
         """
-        if fate is Fate.UNPREPARED:
+        if status is Status.UNPREPARED:
             return (yield from self._loader.can_prepare())
-        return fate is not Fate.UNSTORED
+        return status is not Status.NOT_STORED
 
-    def _release(self, hold: Hold, *, has_failed: bool = False) -> Procedure[None]:
-        """Release the lock, after leaving a failure marker if ``has_failed``.
-
-        Log a warning if a renewed lock was lost on the way.
+    def _release(self, hold: Hold, *, leave_failure_marker: bool = False) -> Procedure[None]:
+        """Release the lock, and log a warning if it was lost while the function ran.
 
         Cluster errors are ignored, so that they cannot replace the function's result or exception.
         The client's background thread retries the release.
         """
-        end = monotonic() + self._api.options.timeout
+        deadline = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
-            if has_failed:
-                marking = mark_failure(self._api, self._encoded_key, hold, FAILED_S)
-                yield from with_deadline(end, marking)
-            yield from with_deadline(end, hold.release())
+            if leave_failure_marker:
+                marking = mark_failure(self._api, self._encoded_key, hold, FAILURE_MARKER_TTL_S)
+                yield from with_deadline(deadline, marking)
+            yield from with_deadline(deadline, hold.release())
+
             if hold.is_renewed and hold.has_lapsed:
-                lapse = TierclusterError(LAPSED)
-                self._api.swallowed.note(lapse, "the value may have been computed twice")
+                error = TierclusterError(_LOCK_LOST_WARNING)
+                self._api.swallowed.note(error, "the value may have been computed twice")
 
 
-def _stays_locked(hold: Hold, outcome: Outcome) -> bool:
+def _is_held_by_enclosing_call(lock_key: bytes) -> bool:
+    return any(hold.encoded_key == lock_key and hold.is_held for hold in _enclosing_holds.get())
+
+
+def _has_fixed_lock_expired(hold: Hold) -> bool:
+    return not hold.is_renewed and monotonic() >= hold.asked_at + hold.ttl_s
+
+
+def _must_stay_locked(hold: Hold, outcome: Outcome) -> bool:
     """Return whether to keep the lock, because the value will be stored after an outage.
 
-    The lock then stays until `Turn.end`, or until it expires. If it were released earlier, a
-    waiting caller would compute the value again.
+    The lock then stays until `LockState.give_up`, or until it expires. If it were released earlier,
+    a waiting caller would compute the value again.
     """
-    return outcome.fate is Fate.KEPT and hold.is_renewed
+    return outcome.status is Status.DEFERRED and hold.is_renewed
 
 
 def mark_failure(api: Api, encoded_key: bytes, hold: Hold, ttl_s: float) -> Procedure[None]:
@@ -549,6 +617,7 @@ def single_flight_lock(lock: bool | Duration | None) -> SingleFlightLock | None:
         return None
     if lock is True:
         return RENEWED_LOCK
+
     lock_s = duration_argument("lock", lock)
     if not MIN_SINGLE_FLIGHT_LOCK_S <= lock_s <= MAX_HOLD_S:
         limits = f"{MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s"

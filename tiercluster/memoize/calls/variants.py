@@ -1,10 +1,11 @@
-"""The *variants* of a call: several results under keys that differ only in their last digit.
+"""Chooses among the *variants* of a call: its cached results for different files or environments.
 
-A result that fails its trace here, or that this process cannot load, is still right for a
-colleague, another branch or another environment. So it stays, and the new one takes another key.
+A result whose recorded inputs differ here, or that this process cannot load, is still right for a
+colleague, another branch or another environment. So it stays, and the new result gets a key that
+differs in its last digit.
 
     read the first variant --unusable--> read all --one is usable--> a hit
-                                             '--> compute, and store in the `_vacancy`
+                                             '--> compute, and store in `_variant_for_new_result`
 
 See docs/design/inputs.md#variants.
 """
@@ -30,56 +31,74 @@ from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import MANIFEST, Envelope
 
-PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again
-BULKY_BYTES: Final = 4 * 2**20
-MAX_SEARCHED: Final = 256  # calls whose variants are asked for at once
-MAX_PROBED: Final = 16  # items of a batch by which `Variants.probe` judges all
+LONG_RUN_S: Final = 1.0  # users notice when a result that took this long is computed again
+LARGE_RESULT_BYTES: Final = 4 * 2**20
+MAX_CALLS_PER_READ: Final = 256  # calls whose variants are asked for at once
+MAX_SAMPLED_CALLS: Final = 16  # items of a batch by which `Variants.detect_variants` judges all
 
 
-class Stored(NamedTuple):
+class StoredVariant(NamedTuple):
     """A valid entry, with the read that has found it and its position in that read."""
 
     entry: Envelope
     read: GetOp
-    at: int
+    position: int
 
     @property
     def trace(self) -> Trace:
         return unpack_trace(self.entry.metadata.trace) or Trace()
 
     @property
-    def is_bulky(self) -> bool:
+    def is_large_and_cheap(self) -> bool:
         """Whether the result is large but was quick to compute, and so is not worth its room."""
-        if self.entry.flags != MANIFEST or self.entry.metadata.cost_s >= PRECIOUS_S:
+        if self.entry.flags != MANIFEST or self.entry.metadata.cost_s >= LONG_RUN_S:
             return False
-        with suppress(SerializationError):
-            return read_manifest(self.entry.data).size_bytes > BULKY_BYTES
-        return True
+        try:
+            return read_manifest(self.entry.data).size_bytes > LARGE_RESULT_BYTES
+        except SerializationError:  # a damaged entry is not worth its room either
+            return True
 
     @property
     def version(self) -> int:
         """The version of the entry, which is higher for a later write."""
-        found = self.read.found(self.at)
+        found = self.read.found(self.position)
         return found.version if found else 0
 
 
-def survey(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, Stored]]:
-    """Return the stored variants of these keys. No trace is checked, and nothing is downloaded."""
-    found: dict[bytes, Stored] = {}
-    left = [*dict.fromkeys(variant for key in encoded_keys for variant in variant_keys(key))]
-    while left:
-        read = ShortGetOp(left, meta=True)
+def read_stored_variants(
+    api: Api, encoded_keys: Sequence[bytes]
+) -> Procedure[dict[bytes, StoredVariant]]:
+    """Return all stored variants of the calls with these keys, by their own keys.
+
+    This does not check whether their inputs have changed, and downloads no large values.
+    """
+    all_keys = (variant_key for key in encoded_keys for variant_key in variant_keys(key))
+    unread_keys = list(dict.fromkeys(all_keys))
+
+    stored: dict[bytes, StoredVariant] = {}
+    while unread_keys:
+        read = ShortGetOp(unread_keys, meta=True)
         read.inline_bytes = api.store.inline_bytes
         yield read
-        for at, entry in (yield from api.valid_entries(read, read.until)).items():
-            found[left[at]] = Stored(entry, read, at)
-        left = [*read.left_out]
-    if large := [key for key in found if found[key].entry.flags == MANIFEST]:
-        _, are_complete = yield from peek_results(api, large)
-        for key, is_complete in zip(large, are_complete, strict=True):
-            if not is_complete:
-                del found[key]
-    return found
+
+        entries = yield from api.valid_entries(read, read.until)
+        for position, entry in entries.items():
+            stored[unread_keys[position]] = StoredVariant(entry, read, position)
+        unread_keys = list(read.left_out)  # those whose values did not fit into the reply
+
+    yield from _remove_incomplete(api, stored)
+    return stored
+
+
+def _remove_incomplete(api: Api, stored: dict[bytes, StoredVariant]) -> Procedure[None]:
+    """Remove the large results from ``stored`` that have lost some of their parts."""
+    large_keys = [key for key, variant in stored.items() if variant.entry.flags == MANIFEST]
+    if not large_keys:
+        return
+    _, are_complete = yield from peek_results(api, large_keys)
+    for key, is_complete in zip(large_keys, are_complete, strict=True):
+        if not is_complete:
+            del stored[key]
 
 
 class Choice(NamedTuple):
@@ -87,11 +106,11 @@ class Choice(NamedTuple):
 
     Attributes:
         call: The call, with the key of that variant.
-        found: The variant's result; None if a new result is to be stored there.
+        cached: The variant's result; None if a new result is to be stored there.
     """
 
     call: Call
-    found: Just | None = None
+    cached: Just | None = None
 
 
 class Variants:
@@ -100,10 +119,10 @@ class Variants:
     def __init__(self, api: Api, keys: FunctionKeys) -> None:
         self._api = api
         self._scheme = keys.scheme
-        self._name = keys.name
-        self._has_probed = False
+        self._function_name = keys.name
+        self._has_tried_detection = False
 
-    def note_unreadable(self, error: SerializationError) -> None:
+    def on_unreadable_result(self, error: SerializationError) -> None:
         """React to a cached result that this process cannot decode.
 
         From now on, misses also try the other results stored for the same call. A custom key has
@@ -112,84 +131,123 @@ class Variants:
         if self._scheme.has_variants:
             self._scheme.has_outdated = True
         else:
-            self._warn(error)
+            self._warn_unreadable(error)
 
-    def later_keys(self, call: Call) -> list[Key]:
+    def keys_of_later_variants(self, call: Call) -> list[Key]:
         """Return the keys of all variants but the first."""
-        count = MAX_VARIANTS if self._scheme.has_variants else 1
-        return [self._scheme.in_variant(call, variant).key for variant in range(1, count)]
+        if not self._scheme.has_variants:
+            return []
+        return [self._scheme.in_variant(call, variant).key for variant in range(1, MAX_VARIANTS)]
 
-    def probe(self, missed: Sequence[Call]) -> Procedure[None]:
-        """Check whether calls that missed their first key have results under alternative keys.
+    def detect_variants(self, missed_calls: Sequence[Call]) -> Procedure[None]:
+        """Check whether calls that missed their first variant have results in other variants.
 
-        If so, later misses search those variants too. Only a sample is checked, and only once. This
-        is needed after a read that did not try to reserve its key, which would have revealed them.
+        If so, later misses search all variants. To keep misses cheap, only a sample of the calls is
+        checked, and only once per process.
         """
-        if self._has_probed or self._scheme.has_outdated or not self._scheme.has_variants:
+        scheme = self._scheme
+        already_searches_all = scheme.has_outdated
+        if not scheme.has_variants or already_searches_all or self._has_tried_detection:
             return
-        self._has_probed = True
-        sample = missed[:: len(missed) // MAX_PROBED + 1]
-        firsts = self._api.space.encode_keys([call.key for call in sample])
+        self._has_tried_detection = True
+
+        step = len(missed_calls) // MAX_SAMPLED_CALLS + 1
+        first_keys = self._api.space.encode_keys([call.key for call in missed_calls[::step]])
+        other_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
+
         with suppress(TierclusterError):
-            yield (peek := PeekOp([key for first in firsts for key in variant_keys(first)[1:]]))
-            self._scheme.has_outdated |= any(peek.versions)
+            peek = PeekOp(other_keys)
+            yield peek
+            if any(peek.versions):  # an absent key has version 0
+                scheme.has_outdated = True
 
     def choose(self, calls: Sequence[Call], *, always: bool = False) -> Procedure[list[Choice]]:
         """Find a variant with a usable result for each call, or else one to store a result in.
 
-        Unless ``always``, nothing is read until the function has met an unusable result.
+        Unless ``always`` is set, nothing is read until the function has met an unusable result. A
+        call keeps its variant if nothing is read, or if the read fails.
         """
-        choices = [*map(Choice, calls)]
-        if self._scheme.has_variants and (always or self._scheme.has_outdated):
-            for start in range(0, len(calls), MAX_SEARCHED):
-                portion = slice(start, start + MAX_SEARCHED)
-                searched = yield from self._api.or_recompute(self._search(calls[portion]))
-                choices[portion] = searched or choices[portion]
+        should_search = self._scheme.has_variants and (always or self._scheme.has_outdated)
+        if not should_search:
+            return [Choice(call) for call in calls]
+
+        choices: list[Choice] = []
+        for start in range(0, len(calls), MAX_CALLS_PER_READ):
+            chunk = calls[start : start + MAX_CALLS_PER_READ]
+            chunk_choices = yield from self._api.or_recompute(self._read_and_choose(chunk))
+            if chunk_choices is None:
+                chunk_choices = [Choice(call) for call in chunk]
+            choices += chunk_choices
         return choices
 
-    def _search(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+    def _read_and_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+        """Read the stored variants of all these calls together, and choose one for each call."""
         encoded_keys = self._api.space.encode_keys([call.key for call in calls])
-        stored = yield from survey(self._api, encoded_keys)
+        stored_by_key = yield from read_stored_variants(self._api, encoded_keys)
+
         choices = []
         for call, encoded_key in zip(calls, encoded_keys, strict=True):
-            keys = enumerate(variant_keys(encoded_key))
-            taken = {variant: stored[key] for variant, key in keys if key in stored}
-            choices.append((yield from self._choose_among(call, taken)))
+            stored_by_number = {
+                number: stored_by_key[key]
+                for number, key in enumerate(variant_keys(encoded_key))
+                if key in stored_by_key
+            }
+            choice = yield from self._choose_among(call, stored_by_number)
+            choices.append(choice)
         return choices
 
-    def _choose_among(self, call: Call, taken: Mapping[int, Stored]) -> Procedure[Choice]:
-        newest_first = sorted(taken, key=lambda variant: -taken[variant].version)
-        errors = []
-        for variant in newest_first:
+    def _choose_among(self, call: Call, stored: Mapping[int, StoredVariant]) -> Procedure[Choice]:
+        """Choose the newest variant that is usable here, or else one to store a new result in."""
+        newest_first = sorted(stored, key=lambda number: stored[number].version, reverse=True)
+
+        decode_errors = []
+        for number in newest_first:
+            variant = stored[number]
             try:
-                if found := (yield from self._api.load(*taken[variant])):
-                    return Choice(self._scheme.in_variant(call, variant), found)
+                # This returns None if the files or variables that the result used have changed.
+                cached = yield from self._api.load(variant.entry, variant.read, variant.position)
             except SerializationError as error:
-                errors.append(error.with_traceback(None))
-        if errors:
-            self._warn(errors[0])
-        call.has_unusable = bool(taken)
-        oldest_first = {variant: taken[variant] for variant in reversed(newest_first)}
-        vacancy = _vacancy(oldest_first, self._scheme.input_checker.location_hash())
-        return Choice(self._scheme.in_variant(call, vacancy))
+                decode_errors.append(error.with_traceback(None))
+                continue
+            if cached is not None:
+                return Choice(self._scheme.in_variant(call, number), cached)
 
-    def _warn(self, error: SerializationError) -> None:
-        self._api.swallowed.note(error, "treated as a miss", self._name)
+        if decode_errors:
+            self._warn_unreadable(decode_errors[0])
+        call.has_unusable = bool(stored)
+
+        oldest_first = {number: stored[number] for number in reversed(newest_first)}
+        number = _variant_for_new_result(oldest_first, self._scheme.input_checker.location_hash())
+        return Choice(self._scheme.in_variant(call, number))
+
+    def _warn_unreadable(self, error: SerializationError) -> None:
+        self._api.swallowed.note(error, "treated as a miss", self._function_name)
 
 
-def _vacancy(taken: Mapping[int, Stored], here: bytes) -> int:
-    """Return the variant in which to store a new result.
+def _variant_for_new_result(stored: Mapping[int, StoredVariant], our_checkout: bytes) -> int:
+    """Return the number of the variant in which to store a new result, perhaps replacing one.
 
     Args:
-        taken: The stored variants, oldest first.
-        here: The writer's `InputChecker.location_hash`, which identifies its checkout.
+        stored: The call's stored variants by their numbers, oldest first.
+        our_checkout: The hash that identifies this copy of the user's project.
     """
-    places = {variant: stored.trace.place for variant, stored in taken.items()}
-    bulky = [variant for variant in taken if places[variant] == here and taken[variant].is_bulky]
-    free = [variant for variant in range(MAX_VARIANTS) if variant not in taken]
-    if unneeded := bulky + free:
-        return unneeded[0]
-    # The oldest of the place that has the most, counting the new result. So a checkout whose file
-    # changes daily replaces its own results, and not those of colleagues.
-    counts = Counter([here, *places.values()])
-    return max(places, key=lambda variant: (counts[places[variant]], places[variant] == here))
+    checkouts = {number: variant.trace.place for number, variant in stored.items()}
+
+    # Rather than take more room, replace a large result of ours that is quick to recompute.
+    for number, variant in stored.items():
+        if checkouts[number] == our_checkout and variant.is_large_and_cheap:
+            return number
+
+    for number in range(MAX_VARIANTS):
+        if number not in stored:
+            return number
+
+    # Replace the oldest result of the checkout that has the most, counting the new one. So a
+    # checkout whose file changes daily replaces its own results, and not those of colleagues.
+    result_counts = Counter([our_checkout, *checkouts.values()])
+
+    def eviction_priority(number: int) -> tuple[int, bool]:
+        checkout = checkouts[number]
+        return result_counts[checkout], checkout == our_checkout
+
+    return max(stored, key=eviction_priority)

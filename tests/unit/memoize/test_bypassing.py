@@ -18,14 +18,14 @@ from tiercluster import AsyncClient, Client, cached_refresh, local
 from tiercluster.common.clock import monotonic
 from tiercluster.common.event_loops import FREE_TURNS
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.calls import stepping_aside
+from tiercluster.memoize.calls import bypassing
 from tiercluster.memoize.calls.payoff import (
+    LONG_WAIT_S,
     NOTICEABLE_CHECK_S,
-    PATIENCE_S,
-    REAL_WAIT_S,
-    SLOW_S,
-    STREAK,
-    VERY_SLOW_S,
+    SLOW_CHECK_S,
+    STREAK_LENGTH,
+    VERY_SLOW_CHECK_S,
+    WARN_AFTER_TOTAL_S,
 )
 from tiercluster.memoize.keys import default_keys
 
@@ -63,7 +63,7 @@ def test_an_argument_is_named(machine: Machine, cache: Client, caplog: Log) -> N
 
 def test_slow_keys_of_misses_are_time_lost(machine: Machine, cache: Client) -> None:
     list(map(machine.cached(), range(JUDGED)))
-    assert cache.functions()[0].saved_s == pytest.approx(-STREAK * machine.check_s)
+    assert cache.functions()[0].saved_s == pytest.approx(-STREAK_LENGTH * machine.check_s)
 
 
 @pytest.mark.parametrize("options", [{"persist": True}, {"lock": True}, {"ttl": 600}, {}], ids=str)
@@ -91,21 +91,21 @@ def test_an_async_function_stays_cached(
 def test_checks_must_be_slow_in_a_row_and_by_themselves(machine: Machine, caplog: Log) -> None:
     machine.load = 10
     f = machine.cached()
-    for check_s in ([0.9 * VERY_SLOW_S] * STREAK + [0.9 * SLOW_S]) * 3:
+    for check_s in ([0.9 * VERY_SLOW_CHECK_S] * STREAK_LENGTH + [0.9 * SLOW_CHECK_S]) * 3:
         machine.check_s = check_s
         f(1)
     assert (machine.runs, caplog.messages) == (1, [])
 
 
 def test_very_slow_checks_are_judged_sooner(machine: Machine) -> None:
-    machine.check_s = 1.1 * VERY_SLOW_S
+    machine.check_s = 1.1 * VERY_SLOW_CHECK_S
     assert machine.runs_in(JUDGED, machine.cached(), 1) == 2
 
 
 def test_quick_checks_that_add_up_get_the_warning(machine: Machine, caplog: Log) -> None:
-    machine.check_s = 0.9 * SLOW_S
+    machine.check_s = 0.9 * SLOW_CHECK_S
     f = machine.cached()
-    machine.runs_in(int(PATIENCE_S / machine.check_s), f, 1, 0.0001)
+    machine.runs_in(int(WARN_AFTER_TOTAL_S / machine.check_s), f, 1, 0.0001)
     assert not caplog.messages
     assert machine.runs_in(JUDGED, f, 1, 0.0001) == 0
     assert "takes 9 ms, and running it under 1 ms" in caplog.text
@@ -117,11 +117,11 @@ def test_results_that_are_not_stored_are_judged_too(machine: Machine) -> None:
     assert f.explain(1).reason == "bypassed"
 
 
-@pytest.mark.parametrize(("remembered", "runs"), [(stepping_aside.MAX_INNER, 3), (0, 1)])
+@pytest.mark.parametrize(("remembered", "runs"), [(bypassing.MAX_NESTED_FUNCTIONS, 3), (0, 1)])
 def test_an_inner_function_is_judged_across_its_decorations(
     machine: Machine, cache: Client, monkeypatch: Patch, remembered: int, runs: int
 ) -> None:
-    monkeypatch.setattr(stepping_aside, "_inner_payoffs", Recent(remembered))
+    monkeypatch.setattr(bypassing, "_nested_payoffs", Recent(remembered))
     for _ in range(JUDGED + 2):
         cache.cached(**machine.options)(machine.app.factory())(1)
     assert machine.runs == runs
@@ -135,7 +135,7 @@ def test_one_real_wait_keeps_it_cached_in_all_processes(
         f = machine.cached()
         machine.runs_in(before, f, 1, 0.02)
         machine.is_waiting = True
-        paid = machine.runs_in(1, f, 2, 1.1 * REAL_WAIT_S)
+        paid = machine.runs_in(1, f, 2, 1.1 * LONG_WAIT_S)
         machine.is_waiting = False
         machine.runs_in(3 * JUDGED, f, 1, 0.02)
         assert f.explain(1, 0.02)
@@ -200,7 +200,7 @@ def test_a_job_loses_its_costly_result_only_once(machine: Machine) -> None:
 def test_a_costly_result_of_another_process_keeps_it_cached(
     machine: Machine, monkeypatch: Patch, recalled: int, runs: int
 ) -> None:
-    monkeypatch.setattr(stepping_aside, "MAX_RECALLED", recalled)
+    monkeypatch.setattr(bypassing, "MAX_RECORDS_READ", recalled)
     machine.cached()(1, 60.0)
     f = machine.cached()
     machine.runs_in(JUDGED, f, 1)

@@ -1,0 +1,295 @@
+"""Bypasses the cache, or warns, if checking a function's inputs takes longer than running it.
+
+This module takes the measurements, reads and writes the catalog, and warns. `payoff` decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from statistics import fmean
+from typing import Any, Final
+
+from tiercluster.calls.api import Api
+from tiercluster.common.clock import monotonic
+from tiercluster.common.recent import Recent
+from tiercluster.common.stopwatch import Stopwatch
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize import switches
+from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.catalog.records import Record
+from tiercluster.memoize.catalog.reports import format_duration
+from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.inputs.watching import is_watched
+from tiercluster.memoize.keys.default_keys import CODE, FILES, Call, DefaultKeys
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.operations.steps import Procedure, with_one_timeout
+from tiercluster.values.keys import Key
+
+from .payoff import SLOW_CHECK_S, Check, Payoff, RunTime, State
+
+MAX_RECORDS_READ: Final = 1000  # records that are searched for a costly result
+MAX_NESTED_FUNCTIONS: Final = 256  # whose `Payoff` is kept for their next decoration
+
+_BYPASS_WARNING = "runs without the cache until a run is slow: {}"
+_SLOWER_WARNING = "is slower with the cache: {}"
+_BLOCKING_WARNING = "holds up the event loop at each call: {}"
+_DOWNLOAD_WARNING = "is slower to download than to run: {}"
+_REMEDY_FOR_VALUE = "If that never changes, wrap it in tiercluster.constant()"
+_REMEDY_FOR_CODE_OR_FILES = "Pass it less, or cache only its caller"
+
+_nested_payoffs = Recent[object, Payoff](MAX_NESTED_FUNCTIONS)
+
+
+class KeepReason(Enum):
+    """Why a function stays cached even if that is slower. Each value follows the word "because"."""
+
+    PERSIST = "of persist="
+    LOCK = "of lock="
+    TTL = "of its TTL"
+    ASYNC = "it is async, and may cost money"
+    HAS_WAITED = "it has waited, which may cost money"
+    CACHED_CALLER = "its cached caller must learn what it reads"
+
+
+def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
+    """Return the `Payoff` for a function that is being decorated with these options.
+
+    A nested function keeps its earlier one, since each call of the outer function decorates it
+    anew.
+    """
+    code = getattr(function, "__code__", None)
+    is_nested = "<locals>" in getattr(code, "co_qualname", "")
+    if not is_nested:
+        return Payoff()
+
+    # The id makes a notebook cell that is run again start afresh, although its code is equal.
+    definition = (code, id(code), options)
+    payoff = _nested_payoffs.get(definition) or Payoff()
+    _nested_payoffs.put(definition, payoff)
+    return payoff
+
+
+class PayoffMonitor:
+    """Measures whether caching one function saves time, and warns or stops caching if not.
+
+    A function whose options give it a ``keep_reason``, such as a TTL, only gets the warning.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        keys: FunctionKeys,
+        catalog: Catalog,
+        payoff: Payoff,
+        keep_reason: KeepReason | None,
+    ) -> None:
+        self._api = api
+        self._keys = keys
+        self._catalog = catalog
+        self._payoff = payoff
+        self._keep_reason = keep_reason
+
+    def should_bypass(self) -> bool:
+        """Return whether a call is to run uncached.
+
+        A call within another cached function never does, because the outer function learns of some
+        files only from this function's key and trace.
+        """
+        return self._payoff.state is State.BYPASSED and not is_watched() and switches.allows_runs()
+
+    def describe_times(self) -> str:
+        return _describe_times(self._payoff.check_s, self._payoff.run_s)
+
+    def time_uncached_run(self, run: Procedure[Any]) -> Procedure[Any]:
+        """Run the function without the cache, and go back to caching if the run was slow."""
+        stopwatch = Stopwatch(is_thorough=True)
+        started_at = monotonic()
+        value = yield from run
+        elapsed_s = monotonic() - started_at
+        run_time = _run_time(elapsed_s, stopwatch.busy_s(elapsed_s))
+
+        with fork_lock():
+            is_costly = self._payoff.record_uncached_run(run_time)
+        yield from self._forbid_bypass_after_long_wait(run_time)
+
+        if is_costly:
+            # Store the raised threshold, so that later processes do not repeat the mistake.
+            write = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
+            yield from self._api.gate.guarded(write)
+        return value
+
+    def _forbid_bypass_after_long_wait(self, run: RunTime) -> Procedure[None]:
+        """Keep a function cached in all processes once it has waited, perhaps for a paid API."""
+        if run.is_long_wait and not self._payoff.is_bypass_forbidden:
+            with fork_lock():
+                self._payoff.forbid_bypass()
+            yield from self._api.gate.guarded(self._catalog.forbid_bypass())
+
+    def review_call(
+        self, call: Call, started_at: float, key: Key, item_count: int = 1
+    ) -> Procedure[None]:
+        """Record the times of a finished call, and judge whether caching still saves time.
+
+        Args:
+            call: The call, with its measured times.
+            started_at: The monotonic time at which the call began.
+            key: The key of the call's result. After a hit, the run time is read from its record.
+            item_count: The number of items in a batched call, which multiplies that time.
+        """
+        if switches.is_strict():  # in strict mode, the machine's speed must not matter
+            return
+
+        check = _check_of(call, started_at, key, item_count)
+        with fork_lock():
+            is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
+            slow_checks = self._payoff.extend_streak(check)
+            have_moderate_checks_added_up = self._payoff.add_moderate_check(call.check_s)
+
+        if check.run is not None and is_slow_again:
+            yield from self._forbid_bypass_after_long_wait(check.run)
+
+        if slow_checks:
+            yield from self._run_best_effort(self._judge_slow_checks(call, slow_checks))
+        elif have_moderate_checks_added_up:
+            yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
+
+    def _run_best_effort(self, procedure: Procedure[None]) -> Procedure[None]:
+        with suppress(TierclusterError):
+            yield from self._api.gate.guarded(with_one_timeout(procedure))
+
+    def _judge_slow_checks(self, call: Call, checks: Sequence[Check]) -> Procedure[None]:
+        """Compare the slow checks of consecutive calls with their runs, and bypass or warn."""
+        payoff = self._payoff
+        runs = yield from self._read_run_times(checks)
+        if runs is None:
+            return
+        with fork_lock():
+            payoff.judge_streak(min(check.seconds for check in checks), runs)
+
+        if payoff.state is State.LOSING_TIME and self._reason_to_keep_caching() is None:
+            yield from self._try_to_bypass(call)
+
+        # If the function has to stay cached, all that we can do is tell the user what that costs.
+        is_slower_cached = payoff.state is State.LOSING_TIME and payoff.run_s < payoff.check_s
+        reason = self._reason_to_keep_caching()
+        if is_slower_cached and reason is not None:
+            self._warn(_SLOWER_WARNING, call, self.describe_times(), keep_reason=reason)
+        elif reason is KeepReason.ASYNC:
+            self._warn(_BLOCKING_WARNING, call, self.describe_times())
+
+    def _read_run_times(self, checks: Sequence[Check]) -> Procedure[list[RunTime] | None]:
+        """Return the function's run time for each of these calls; None if any is unknown."""
+        runs = []
+        for check in checks:
+            if check.run is not None:
+                runs.append(check.run)
+                continue
+
+            # The call was a hit, so the run time is in the record of the cached result.
+            record = yield from self._catalog.read_record(check.key)
+            if record is None:
+                return None
+            runs.append(_recorded_run_time(record, check.item_count))
+        return runs
+
+    def _try_to_bypass(self, call: Call) -> Procedure[None]:
+        """Stop caching, unless the run times that other processes recorded speak against it."""
+        limits = yield from self._catalog.read_bypass_limits()
+        recorded_runs = yield from self._read_recorded_runs(call)
+
+        payoff = self._payoff
+        with fork_lock():
+            payoff.is_bypass_forbidden |= limits.is_forbidden
+            payoff.record_runs(recorded_runs)
+            payoff.raise_threshold(limits.threshold_s)
+            payoff.bypass_if_losing()
+
+        if self.should_bypass():
+            self._warn(_BYPASS_WARNING, call, self.describe_times())
+            yield from self._catalog.record_uncached_call(self.describe_times())
+
+    def _warn_if_check_exceeds_runs(self, call: Call, item_count: int) -> Procedure[None]:
+        """Warn if checking this call's inputs took longer than the function's average run."""
+        runs = yield from self._read_recorded_runs(call)
+        if not runs:
+            return
+        average_run_s = item_count * fmean(run.seconds for run in runs)
+        if average_run_s < call.check_s:
+            self._warn(_SLOWER_WARNING, call, _describe_times(call.check_s, average_run_s))
+
+    def _read_recorded_runs(self, call: Call) -> Procedure[list[RunTime]]:
+        """Return the run times that the catalog has for the call's code version."""
+        records = yield from self._catalog.read_records(MAX_RECORDS_READ)
+        return [_recorded_run_time(record) for record in records if record.version == call.version]
+
+    def _reason_to_keep_caching(self) -> KeepReason | None:
+        if self._keep_reason is not None:
+            return self._keep_reason
+        if self._payoff.may_cost_money:
+            return KeepReason.HAS_WAITED
+        if is_watched():
+            return KeepReason.CACHED_CALLER
+        return None
+
+    def _warn(
+        self, template: str, call: Call, times: str, keep_reason: KeepReason | None = None
+    ) -> None:
+        """Warn, once per process, about slow checks, and name the slowest input."""
+        caveats = self._keys.caveats
+        if not caveats.is_first_mention(template):
+            return
+
+        scheme = self._keys.scheme
+        assert isinstance(scheme, DefaultKeys)  # custom keys check nothing
+        slowest = scheme.slowest_input(call)
+
+        remedy = _REMEDY_FOR_CODE_OR_FILES if slowest in (CODE, FILES) else _REMEDY_FOR_VALUE
+        if keep_reason is not None:
+            remedy += f". It stays cached because {keep_reason.value}"
+        caveats.add(Caveat(template, f"{times}. Slowest to check: {slowest}", remedy))
+
+
+def _describe_times(check_s: float, run_s: float) -> str:
+    run = format_duration(run_s) if round(run_s, 3) else "under 1 ms"
+    return f"checking its inputs takes {format_duration(check_s)}, and running it {run}"
+
+
+def _check_of(call: Call, started_at: float, key: Key, item_count: int) -> Check:
+    """Collect the times that were measured during a call."""
+    run = None
+    if call.run_times is not None:
+        elapsed_s, busy_s = call.run_times
+        run = _run_time(elapsed_s, busy_s)
+
+    return Check(
+        seconds=call.check_s,
+        started_at=started_at,
+        ended_at=call.checked_at,
+        run=run,
+        key=key,
+        item_count=item_count,
+    )
+
+
+def _run_time(elapsed_s: float, busy_s: float | None) -> RunTime:
+    """Describe a run. ``busy_s`` is its time on an idle machine, or None if it mostly waited."""
+    if busy_s is None:
+        return RunTime(elapsed_s, has_waited=True)
+    return RunTime(busy_s, has_waited=False)
+
+
+def _recorded_run_time(record: Record, item_count: int = 1) -> RunTime:
+    run = _run_time(record.cost_s, record.busy_s)
+    return run._replace(seconds=run.seconds * item_count)
+
+
+def warn_about_slow_download(caveats: Caveats, download_s: float, cost_s: float) -> None:
+    """Recommend ``disk_cache`` if a large result took longer to download than to compute."""
+    is_slow = download_s > max(cost_s, SLOW_CHECK_S)
+    if is_slow and not switches.is_strict() and caveats.is_first_mention(_DOWNLOAD_WARNING):
+        times = f"{format_duration(download_s)} against {format_duration(cost_s)}"
+        remedy = "Give the client a disk_cache=, which keeps large results on this machine"
+        caveats.add(Caveat(_DOWNLOAD_WARNING, times, remedy))

@@ -1,0 +1,194 @@
+"""Finds the results that a script has stored under an earlier name of its project.
+
+The keys of a script's functions contain the name of its project. ``git init``, the first commit, a
+remote and a pyproject.toml each change that name. Two kinds of catalog entries say which earlier
+names a function may still use:
+
+    copy token   a random value that identifies one copy of the script: a path on a machine
+    name owner   for one name, the token of the only copy that has missed under it, or `_SHARED`
+
+A copy uses a former name while the two are equal, so a lost entry only costs a miss. An
+invalidation cannot know the former names of other copies, and deletes their tokens instead.
+See docs/design/keys.md#scripts.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, lru_cache
+
+from tiercluster.calls import scans
+from tiercluster.calls.api import Api
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.catalog.catalog import LAST_USE_TTL_S, MAX_WRITE_S, Catalog, read_entries
+from tiercluster.memoize.catalog.entry_keys import NAME_OWNER, catalog_keys_for
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.projects import MAX_HOMES, Home, possible_homes
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.operations.operations import DeleteOp, Mode, OnceStoreOp, StoreOp
+from tiercluster.operations.selectors import Selection
+from tiercluster.operations.steps import Procedure, with_deadline
+from tiercluster.platforms.machines import host_name
+from tiercluster.values.serialization import COST, PERSISTENT, RAW, TOKEN_BYTES
+
+_SHARED = b"shared"  # the other copy may belong to another project, such as a template
+_FLAGS = bytes((RAW | COST | PERSISTENT,))  # to last as long as the costliest result
+
+_Entries = dict[bytes, bytes | None]
+
+
+class FormerNames:
+    """Finds the former names of one function's script. It has none if ``script`` has no path."""
+
+    def __init__(self, api: Api, keys: FunctionKeys, catalog: Catalog, script: Home) -> None:
+        self._api = api
+        self._keys = keys
+        self._catalog = catalog
+        self._script = script
+        self._may_have_any = True
+
+    def find_after_miss(self) -> Procedure[list[Home]]:
+        """Return the former names to try after a miss, and register this copy's current name.
+
+        Once it is known that there are none, later misses make no request.
+        """
+        if not self._script.path or not self._may_have_any:
+            return []
+
+        try:
+            entries = yield from self._read_ownership()
+        except TierclusterError:
+            return []
+
+        with suppress(TierclusterError):  # the client may have read-only credentials
+            deadline = monotonic() + MAX_WRITE_S
+            yield from with_deadline(deadline, self._register_current_name(entries))
+
+        former_names = self._names_owned_by_this_copy(entries)
+        self._may_have_any = bool(former_names)
+        return former_names
+
+    def find(self) -> Procedure[list[Home]]:
+        """Return the former names that this copy may use, without writing anything."""
+        if not self._is_in_project:
+            return []
+        entries = yield from self._read_ownership()
+        return self._names_owned_by_this_copy(entries)
+
+    def revoke_other_copies(self) -> Procedure[list[Home]]:
+        """Stop other copies of the script from using their former names, by deleting their tokens.
+
+        Returns:
+            The former names of this copy, whose results the caller must invalidate itself.
+        """
+        if not self._is_in_project:
+            return []
+
+        with self.revoking_on_failure():
+            entries = yield from self._read_ownership()
+
+            # An entry may only seem absent because its tier is down. It must not come back later.
+            absent_keys = [key for key, data in entries.items() if data is None]
+            if absent_keys:
+                yield DeleteOp(absent_keys)
+
+            other_tokens = Selection(self._catalog.copy_tokens_prefix, spared=self._copy_id)
+            delete = self._api.store.delete_selected(other_tokens.encode(), None)
+            yield from with_deadline(self._api.end_of_call(), delete)
+
+        return self._names_owned_by_this_copy(entries)
+
+    @contextmanager
+    def revoking_on_failure(self) -> Iterator[None]:
+        """Queue a delete of all copies' tokens if the block fails, since old results may remain."""
+        try:
+            yield
+        except TierclusterError as error:
+            if self._is_in_project:
+                prefix = self._catalog.copy_tokens_prefix
+                delete = scans.sweep_of(self._api, prefix)
+                self._api.unconfirmed.add_pending_group(error, prefix, delete)
+            raise
+
+    def reset(self) -> None:
+        """Make the next miss register the current name again, after its owner was deleted."""
+        self._may_have_any = True
+
+    @property
+    def _is_in_project(self) -> bool:
+        """Whether the script is in a project. If not, no copy can have had an earlier name."""
+        return bool(self._script.path and self._script.checkout)
+
+    @cached_property
+    def _copy_id(self) -> str:
+        """A hash of the script's path and, unless the cache is local, of the machine's name."""
+        machine = "" if self._api.store.directory else host_name()
+        return digest_of(os.fsencode(f"{machine}:{self._script.path}")).hex()[:16]
+
+    @property
+    def _token_key(self) -> bytes:
+        return self._catalog.copy_tokens_prefix + self._copy_id.encode()
+
+    @property
+    def _current_owner_key(self) -> bytes:
+        return self._catalog.keys.entry(NAME_OWNER)
+
+    @cached_property
+    def _former_owner_keys(self) -> dict[Home, bytes]:
+        """For each name that the script may have had, the key of the entry with its owner."""
+        if not self._is_in_project:
+            return {}
+        owner_keys = {}
+        for former in possible_former_names(self._script):
+            catalog_keys = catalog_keys_for(self._api.space.name, self._keys.prefix_at(former))
+            owner_keys[former] = catalog_keys.entry(NAME_OWNER)
+        return owner_keys
+
+    def _read_ownership(self) -> Procedure[_Entries]:
+        """Read this copy's token, and the owners of the current and the former names."""
+        return _read([self._token_key, self._current_owner_key, *self._former_owner_keys.values()])
+
+    def _names_owned_by_this_copy(self, entries: _Entries) -> list[Home]:
+        token = entries[self._token_key]
+        if not token:
+            return []
+        return [name for name, key in self._former_owner_keys.items() if entries[key] == token]
+
+    def _register_current_name(self, entries: _Entries) -> Procedure[None]:
+        """Make this copy the owner of the current name, or mark it shared if another copy is."""
+        owner_key = self._current_owner_key
+        owner = entries[owner_key]
+        if owner == _SHARED:
+            return
+
+        token = entries[self._token_key]
+        if not token:
+            token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
+        if not owner:
+            owner = yield from _set_default(owner_key, token)
+
+        if owner != token:
+            yield StoreOp(Mode.SET, (owner_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
+
+
+@lru_cache(MAX_HOMES)
+def possible_former_names(script: Home) -> list[Home]:
+    """Return the names that a script may have had before its current one."""
+    return [other for other in possible_homes(script.path) if other.name != script.name]
+
+
+def _read(keys: Sequence[bytes]) -> Procedure[_Entries]:
+    return read_entries(keys, lambda key, data: data)
+
+
+def _set_default(key: bytes, data: bytes) -> Procedure[bytes]:
+    """Store an entry unless there is one, and return the value that the key then has."""
+    write = OnceStoreOp(Mode.ADD, (key,), (data,), _FLAGS, LAST_USE_TTL_S)
+    yield write
+    if write.versions[0]:
+        return data
+    entries = yield from _read([key])
+    return entries[key] or data

@@ -1,0 +1,151 @@
+"""Formats the arguments of a cached call briefly for listings, without revealing secrets."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from enum import Enum
+from functools import lru_cache
+from pathlib import PurePath
+from types import FunctionType
+from typing import Any, Final
+
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.memoize.catalog.records import MAX_SYMBOLS
+from tiercluster.memoize.catalog.reports import escape_unprintable
+from tiercluster.memoize.hashing.columns import SCALARS
+from tiercluster.memoize.hashing.secrets import reveals_secret
+from tiercluster.memoize.keys.arguments import Argument, ClassOf
+from tiercluster.memoize.keys.default_keys import Call
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import decode_text, encode_key
+from tiercluster.values.shapes import LIBRARIES
+
+MAX_PREVIEW_CHARS: Final = 120
+MAX_VALUE_CHARS: Final = 32
+MAX_SCANNED_CHARS: Final = 32 * MAX_VALUE_CHARS  # of a string, when looking for secrets in it
+MAX_PREVIEW_ITEMS: Final = 4
+
+_REDACTED = "***"
+_SECRET_NAME = lazy_pattern(
+    r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
+    r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
+    re.I,
+)
+# In a URL, a connection string or a header.
+_SECRET_TEXT = lazy_pattern(
+    r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
+    r"|^[\w.-]+[:/](?!//)\S+@|(?<=Token )\S+$"
+    # Tokens that their issuers mark: OpenAI, Stripe, GitHub, Hugging Face, Slack, AWS, Google, JWT.
+    r"|\b(?-i:sk[-_]|gh[pousr]_|github_pat_|hf_|xox\w-|A[KS]IA|AIza|eyJ)[\w-]{12}.*"
+    r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
+    re.I | re.S,
+)
+
+
+def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
+    """Format a call's arguments briefly, as in ``year=2024, password=***``.
+
+    Values that the key leaves out are not shown, because they may be secret.
+
+    Args:
+        call: The call. If it has a custom key, only that key is shown.
+        hidden_types: The classes in ``hash_by=``, whose instances are shown only by class name.
+    """
+    has_custom_key = not call.group
+    if has_custom_key:
+        text = decode_text(encode_key(call.key))
+    else:
+        text = ", ".join(
+            _format_argument(argument, hidden_types)
+            for argument in call.arguments[:MAX_PREVIEW_CHARS]
+            if type(argument.value) is not ClassOf
+        )
+    return _truncate(escape_unprintable(text), MAX_PREVIEW_CHARS)
+
+
+def _format_argument(argument: Argument, hidden_types: tuple[type, ...]) -> str:
+    # If the argument could not be matched to a parameter, its name does not tell what it holds.
+    if not argument.is_matched or _is_secret_name(argument.name):
+        return f"{argument.name}={_REDACTED}"
+    return f"{argument.name}={_format_value(argument.value, hidden_types)}"
+
+
+@lru_cache(MAX_SYMBOLS)
+def _is_secret_name(name: str) -> bool:
+    return bool(_SECRET_NAME().search(name))
+
+
+def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
+    """Format one value briefly, without secrets. Unknown objects are shown only by class name.
+
+    An object's own `repr` is never used: it may be slow, fail, or show a password.
+    """
+    cls: Any = type(value)
+    if issubclass(cls, hidden_types) or hasattr(cls, "__cache_key__"):
+        return f"<{cls.__name__}>"
+
+    if cls is str:
+        return _format_string(value)
+    if _is_printable_scalar(value):
+        return _truncate(str(value), MAX_VALUE_CHARS)
+    if issubclass(cls, PurePath | Enum):
+        return _truncate(str(value.name), MAX_VALUE_CHARS)
+    if issubclass(cls, FunctionType | type):
+        return str(value.__name__)
+    if cls in (list, tuple, dict, set, frozenset, bytes):
+        return _format_collection(value, hidden_types)
+    if _is_array_or_table(value):
+        return _format_array(value, hidden_types)
+    return f"<{cls.__name__}>"
+
+
+def _format_string(value: str) -> str:
+    text = _SECRET_TEXT().sub("", value[:MAX_SCANNED_CHARS])
+    if reveals_secret(text):
+        return _REDACTED
+    return repr(_truncate(text, MAX_VALUE_CHARS))
+
+
+def _is_printable_scalar(value: Any) -> bool:
+    if type(value) is int:
+        return abs(value) < 10**32  # a huge integer is slow to print
+    return value is None or type(value) in (bool, float, *SCALARS)
+
+
+def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:
+    """Show the items of a short list or tuple, and only the length of any other collection."""
+    cls = type(value)
+    is_short_sequence = cls in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS
+    if not is_short_sequence or _announces_secret(value):
+        return f"<{cls.__name__} of {len(value):,}>"
+
+    hidden_in_items = (*hidden_types, list, tuple)  # nested sequences are not expanded
+    items = ", ".join(_format_value(item, hidden_in_items) for item in value)
+    return f"[{items}]" if cls is list else f"({items})"
+
+
+def _announces_secret(items: Sequence[Any]) -> bool:
+    """Return whether an item names a secret that follows it, as in ``["--password", text]``."""
+    texts = (item[:MAX_VALUE_CHARS] for item in items[:-1] if type(item) is str)
+    return any(_SECRET_NAME().search(text) for text in texts)
+
+
+def _is_array_or_table(value: Any) -> bool:
+    package = module_of(type(value)).partition(".")[0]
+    return package in LIBRARIES and isinstance(getattr(value, "shape", None), tuple)
+
+
+def _format_array(value: Any, hidden_types: tuple[type, ...]) -> str:
+    """Show the shape of an array or a table, as in ``<ndarray 3x4>``, or the value of a scalar."""
+    cls = type(value)
+    is_scalar = not value.shape and hasattr(value, "item")
+    if is_scalar:
+        # Hiding the class ends the recursion if `item` returns the same type again.
+        return _format_value(value.item(), (*hidden_types, cls))
+    shape = "x".join(str(length) for length in value.shape)
+    return f"<{cls.__name__} {shape}>"
+
+
+def _truncate(text: str, max_chars: int) -> str:
+    return text if len(text) <= max_chars else text[: max_chars - 3] + "..."
