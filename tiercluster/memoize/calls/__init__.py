@@ -3,12 +3,8 @@
 cached_calls    a call of a decorated function; start here
 batches         a call of a function that takes a list, with `batch_arguments` and `rows`
 runs            one run of the function, and the checks after it
-<<<<<<< HEAD
 plugins         the code that a run loads by a computed name
-results, claims storing a result, unless an invalidation has come since the run began
-=======
 results, claims storing a result, unless it was invalidated after the run began
->>>>>>> 8f3248a3 (Rewrite the calls of cached functions for readers who are new to them)
 single_flight   computing a missing value once while other callers wait; also `get_or_set`
 variants        several results of one call, for colleagues and branches that differ
 former_names    the names under which a script has stored results before
