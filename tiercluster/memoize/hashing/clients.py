@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
 from functools import lru_cache
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import is_
 from types import FunctionType, MethodType
 from typing import Any, Final
@@ -85,12 +85,12 @@ _jars_in_use: list[_JarInUse] = []  # the oldest first
 @lru_cache(MAX_CLASSES)
 def may_be_client(kind: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    library_bases: list[Any] = [base for base in kind.__mro__ if not is_user_code(base)]
+    library_bases = [base for base in kind.__mro__ if not is_user_code(base)]
     if not any(base.__name__.endswith(_CLIENT_SUFFIXES) for base in library_bases):
         return False
 
     # An HTTP library may have a method ``query`` without being a database driver.
-    non_http_bases = [base for base in library_bases if not _is_from_http_library(base)]
+    non_http_bases = filterfalse(_is_from_http_library, library_bases)
     is_database = any(name in vars(base) for base in non_http_bases for name in _DATABASE_METHODS)
     is_pure_python = native_base(kind) is object
     return is_pure_python and not is_database

@@ -1,7 +1,8 @@
-"""The inputs whose change is reported, but leaves a result a hit: libraries and secrets.
+"""Warns when a cached result was computed with other library versions or secrets than today's.
 
-Most upgrades and rotations change no result, and must not discard what was paid for. Since these
-inputs never decide a hit, the writer of a forged trace learns nothing from their check.
+These inputs are called *advisories*, because their change is reported, but does not cause a miss.
+Most upgrades and rotations change no result, and must not discard what was expensive to compute.
+Since advisories never decide a hit, the writer of a forged one learns nothing from its check.
 
 See docs/design/inputs.md#upgrades.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 import hmac
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from typing import Final
@@ -34,45 +35,61 @@ from tiercluster.memoize.inputs.watching import is_watched, record_advisories
 
 from .default_keys import Call
 
-MAX_REMEMBERED: Final = 64  # different sets of advisories of one function
+MAX_REMEMBERED: Final = 64  # the most sets of advisories that are remembered for one function
 PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million goes unnoticed
 
 _OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
 _NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
 _KEEP_IT = 'To keep it without this warning, pass untracked=["{}:NAME"]'
-_OLDER = "returned a result from before a change of {}"
+_OUTDATED = "returned a result from before a change of {}"
 
 
 class Advisories:
-    """Records and compares the libraries and secrets of one function."""
+    """Records the library versions and secrets that one function uses, and compares them later."""
 
     def __init__(self, function: str, input_checker: InputChecker) -> None:
-        self._recompute = f"To recompute, call {function.rpartition('.')[2]}.clear()"
+        short_name = function.rpartition(".")[2]
+        self._how_to_recompute = f"To recompute, call {short_name}.clear()"
         self._input_checker = input_checker
         self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
 
     def of_run(
         self, call: Call, secrets: Mapping[str, str], inherited: Sequence[Input]
     ) -> tuple[Input, ...]:
-        """Return the advisories to store with a result.
+        """Return the library versions and hashed secrets to store with a new result.
 
         Args:
-            call: The call, after its run.
-            secrets: The environment variables with secrets that the run has read.
-            inherited: The advisories of the cached results that the run has used.
+            call: The call, after the function has run.
+            secrets: The environment variables with secrets that the function has read.
+            inherited: The advisories of the other cached results that the function has used.
         """
-        found = [*inherited, *self._libraries(call)]
-        for name, value in sorted({**secrets, **call.secrets}.items()):
-            if state := _secret_state(name, value, writer=_mac()):
-                found.append(Input(Kind.SECRET, Root.NONE, os.fsencode(name), _mac(), (state,)))
-        return tuple(dict.fromkeys(found))[:MAX_ADVISORIES]
+        advisories = [*inherited, *self._library_versions(call)]
 
-    def _libraries(self, call: Call) -> list[Input]:
-        modules = call.modules.union(*[reach.labels.modules for reach in call.reaches])
-        until_next_import = modules, len(sys.modules)
-        if (versions := self._versions.get(until_next_import)) is None:
-            versions = list(_versions_of(modules))
-            self._versions.put(until_next_import, versions)
+        all_secrets = {**secrets, **call.secrets}
+        for name, value in sorted(all_secrets.items()):
+            writer = _user_id()
+            secret_hash = _hash_secret(name, value, writer)
+            if secret_hash is not None:
+                advisory = Input(
+                    Kind.SECRET, Root.NONE, os.fsencode(name), pattern=writer, states=(secret_hash,)
+                )
+                advisories.append(advisory)
+
+        distinct = tuple(dict.fromkeys(advisories))
+        return distinct[:MAX_ADVISORIES]
+
+    def _library_versions(self, call: Call) -> list[Input]:
+        """Return the versions of the libraries that a call's arguments and code refer to."""
+        modules = call.modules
+        for reach in call.reaches:
+            modules = modules.union(reach.labels.modules)
+
+        # An import may reveal a library's ``__version__``, so the answer lasts until the next one.
+        memo_key = (modules, len(sys.modules))
+        versions = self._versions.get(memo_key)
+        if versions is None:
+            versions = _read_versions(modules)
+            self._versions.put(memo_key, versions)
         return versions
 
     def changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
@@ -81,16 +98,22 @@ class Advisories:
         Those that cannot be compared are left out: a missing library, an unset secret, and another
         user's guessable secret, whose hash only that user can compute.
         """
-        held = call.secrets if call else {}
-        input_checker = self._input_checker._replace(hash_secret=partial(_present_secret, held))
+        call_secrets = call.secrets if call else {}
+        hash_secret = partial(_hash_current_secret, call_secrets)
+        input_checker = self._input_checker._replace(hash_secret=hash_secret)
         return input_checker.find_changed(advisories, if_unknown=False)
 
     def caveat(self, changed: Input) -> Caveat:
         """Return the warning that a library or secret has changed since a result was computed."""
-        if changed.kind is Kind.SECRET and changed.pattern != _mac():
-            return Caveat(_OTHER_ACCOUNT, f"the {changed.change}", _NAME_ACCOUNT, changed.option)
-        keep = _KEEP_IT.format(changed.option.partition(":")[0])
-        return Caveat(_OLDER, f"the {changed.change}", f"{self._recompute}. {keep}", changed.option)
+        subject = f"the {changed.change}"
+        # A secret that another user has recorded more likely belongs to another account than to an
+        # earlier rotation. The field ``pattern`` identifies that user.
+        if changed.kind is Kind.SECRET and changed.pattern != _user_id():
+            return Caveat(_OTHER_ACCOUNT, subject, _NAME_ACCOUNT, changed.option)
+
+        option_prefix = changed.option.partition(":")[0]
+        remedy = f"{self._how_to_recompute}. {_KEEP_IT.format(option_prefix)}"
+        return Caveat(_OUTDATED, subject, remedy, changed.option)
 
     def pass_on(self, advisories: Sequence[Input]) -> None:
         """Report a result's library versions and secrets to the cached functions that use it.
@@ -98,7 +121,7 @@ class Advisories:
         Those functions are running around this call, and their results inherit the dependencies.
         """
         if is_watched():
-            record_advisories(list(filter(self._concerns_callers, advisories)))
+            record_advisories([each for each in advisories if self._concerns_callers(each)])
 
     def _concerns_callers(self, advisory: Input) -> bool:
         # To a caller, a name such as ``api_key`` may mean the key of another client.
@@ -106,33 +129,47 @@ class Advisories:
         return is_global and not self._input_checker.is_untracked(advisory)
 
 
-def _versions_of(modules: frozenset[str]) -> Iterator[Input]:
+def _read_versions(modules: frozenset[str]) -> list[Input]:
+    """Return the installed versions of the third-party libraries that these modules belong to."""
     packages = {module.partition(".")[0] for module in modules} - {"tiercluster"}
-    for package in filter(is_library, sorted(packages)):
-        if (found := version_input(Kind.LIBRARY, package)).version:
-            yield found
+    libraries = [package for package in sorted(packages) if is_library(package)]
+    inputs = [version_input(Kind.LIBRARY, library) for library in libraries]
+    return [library for library in inputs if library.version]
 
 
-def _secret_state(name: str, value: str, writer: bytes) -> bytes | None:
-    """Return the hash that a writer stores for a secret, or None if this user cannot compute it.
+def _hash_secret(name: str, value: str, writer: bytes) -> bytes | None:
+    """Return the hash that a result's writer stores for a secret, or None if we cannot compute it.
 
-    Anybody can compare a random secret, by a short hash that is salted with the writer's identity.
-    Readers could test guesses against such a hash, so any other secret gets a private MAC.
+    Args:
+        name: The name of the secret.
+        value: Its value.
+        writer: The `_user_id` of whoever has written the result, or is about to write it.
     """
+    # A random secret cannot be guessed from a short, salted hash, which anybody can compare.
     if is_random(name, value):
-        salted = hmac.digest(writer, ascii((name, value)).encode(), "sha256")
-        return salted[:PUBLIC_HASH_BYTES].ljust(STATE_BYTES, b"\0")
-    return _mac(name, value) if _private_key() and writer == _mac() else None
+        salted_hash = hmac.digest(writer, ascii((name, value)).encode(), "sha256")
+        return salted_hash[:PUBLIC_HASH_BYTES].ljust(STATE_BYTES, b"\0")
+
+    # A password could be guessed from such a hash, so it gets one that needs the writer's key.
+    if _private_key() and writer == _user_id():
+        return _private_hash(name, value)
+    return None
 
 
-def _present_secret(held: Mapping[str, str], recorded: Input) -> bytes | None:
+def _hash_current_secret(call_secrets: Mapping[str, str], recorded: Input) -> bytes | None:
+    """Hash the present value of a recorded secret as its writer would have; None if it is unset."""
     name = os.fsdecode(recorded.name)
-    value = held.get(name) or os.environ.get(name)
-    return _secret_state(name, value, writer=recorded.pattern) if value else None
+    value = call_secrets.get(name) or os.environ.get(name)
+    return _hash_secret(name, value, writer=recorded.pattern) if value else None
 
 
-def _mac(*texts: str) -> bytes:
-    """Return a hash that only this user can compute. Without texts, it identifies the user."""
+def _user_id() -> bytes:
+    """Return an opaque identifier for the current user on this machine."""
+    return _private_hash()
+
+
+def _private_hash(*texts: str) -> bytes:
+    """Return a hash that only the current user can compute."""
     return hmac.digest(_private_key(), ascii(texts).encode(), "sha256")[:STATE_BYTES]
 
 

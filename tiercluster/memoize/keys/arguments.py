@@ -1,4 +1,4 @@
-"""The arguments of a call, matched to the function's parameters, without the ignored ones."""
+"""Matches the arguments of a call to the function's parameters, to build a cache key from them."""
 
 from __future__ import annotations
 
@@ -12,13 +12,18 @@ from typing import Any, NamedTuple
 
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
-from tiercluster.memoize.code.origins import signature_of
+from tiercluster.memoize.code.origins import VARIADIC, signature_of
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.reach.variables import closure_of
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_SEEDED_CALLS = ("default_rng", "RandomState", "Random", "SeedSequence", "seed")
 
-_GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence", "seed")
+
+class ClassOf(NamedTuple):
+    """The class of an ignored ``self``, which replaces the instance in the key."""
+
+    kind: type
 
 
 class Argument(NamedTuple):
@@ -60,31 +65,36 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
         TypeError: The class is missing.
     """
     owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
-    # `isinstance` would read `__class__`, and so load a lazy object.
-    classes = args[0].__mro__ if args and issubclass(type(args[0]), type) else ()
-    if not owner or any(kind.__qualname__ == owner for kind in classes):
+    if not owner:  # a top-level function
         return
+
+    # `isinstance` would read `__class__`, and so load a lazy object.
+    begins_with_class = bool(args) and issubclass(type(args[0]), type)
+    if begins_with_class and any(base.__qualname__ == owner for base in args[0].__mro__):
+        return
+
     if _is_class_method(cached, owner, name):
-        owner = owner.rpartition(".")[2]
+        class_name = owner.rpartition(".")[2]
         raise TypeError(
-            f"{owner}.{name} is a classmethod, and Python passes the class only to its calls: "
-            f"name the class first, as in {owner}.{name}.invalidate({owner}, ...)"
+            f"{class_name}.{name} is a classmethod, and Python passes the class only to its calls: "
+            f"name the class first, as in {class_name}.{name}.invalidate({class_name}, ...)"
         )
 
 
 def _is_class_method(cached: Any, owner: str, name: str) -> bool:
-    """Return whether a cached function is wrapped in `classmethod`.
-
-    If its class cannot be found by name, a first parameter named ``cls`` decides.
-    """
-    if owner.endswith("<locals>"):
+    """Return whether the cached function ``<owner>.<name>`` is wrapped in `classmethod`."""
+    if owner.endswith("<locals>"):  # it is defined in a function, not in a class
         return False
-    found: Any = sys.modules.get(cached.__module__)
-    for step in (*owner.split("."), name):
-        found = inspect.getattr_static(found, step, None)
-    if found is not None:
-        return isinstance(found, classmethod) and found.__func__ is cached
-    return list(signature_of(cached, follow_wrapped=True).parameters)[:1] == ["cls"]
+
+    member: Any = sys.modules.get(cached.__module__)
+    for attribute in (*owner.split("."), name):
+        member = inspect.getattr_static(member, attribute, None)
+    if member is not None:
+        return isinstance(member, classmethod) and member.__func__ is cached
+
+    # The class cannot be found by its name, so go by the convention.
+    parameters = signature_of(cached, follow_wrapped=True).parameters
+    return next(iter(parameters), None) == "cls"
 
 
 class Parameters:
@@ -93,6 +103,9 @@ class Parameters:
     Calls are matched to the outermost signature: a decorator's wrapper may have other defaults than
     the function inside it, and can tell a positional argument from a keyword. The inner signature
     only lends its names to the wrapper's ``*args``.
+
+    Attributes:
+        names: The names of the parameters in both signatures.
     """
 
     def __init__(self, function: Callable[..., Any], ignored: Collection[str]) -> None:
@@ -101,71 +114,103 @@ class Parameters:
         Raises:
             ValueError: The function cannot take one of the ``ignored`` arguments.
         """
-        self._outer = signature_of(function, follow_wrapped=False)
-        self._inner = signature_of(function, follow_wrapped=True)
-        self._listed = list(self._outer.parameters.values())
         self._ignored = ignored
-        self._slots = [_slot_of(parameter, at) for at, parameter in enumerate(self._listed)]
-        self._names = list(self._outer.parameters)
-        self._defaults = [parameter.default for parameter in self._listed]
-        inner = self._inner.parameters.values()
-        self._inner_names = [parameter.name for parameter in inner if parameter.kind in _POSITIONAL]
-        self._is_shifted = hasattr(inspect.unwrap(function, stop=_shifts), "__wrapped__")
-        self._is_simple = all(parameter.kind in _POSITIONAL for parameter in self._listed)
+
+        # The signature of the outermost decorator's wrapper, to which calls are matched.
+        self._outer = signature_of(function, follow_wrapped=False)
+        self._parameters = list(self._outer.parameters.values())
+        self._slots = [_slot_of(parameter, i) for i, parameter in enumerate(self._parameters)]
+        self._names = [parameter.name for parameter in self._parameters]
+        self._defaults = [parameter.default for parameter in self._parameters]
+        self._are_all_positional = all(each.kind in _POSITIONAL for each in self._parameters)
+
+        # The signature of the function inside all decorators.
+        self._inner = signature_of(function, follow_wrapped=True)
+        inner_parameters = self._inner.parameters.values()
+        self._inner_names = [each.name for each in inner_parameters if each.kind in _POSITIONAL]
+        self._are_args_shifted = _has_shifting_wrapper(function)
+
         self.names = {*self._outer.parameters, *self._inner.parameters}
-        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in inner)
-        if not takes_any and (unknown := set(ignored) - self.names):
+        unknown_names = set(ignored) - self.names
+        takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in inner_parameters)
+        if unknown_names and not takes_any_keyword:
             raise ValueError(
-                f"ignore names {min(unknown)!r}, which is not an argument; "
+                f"ignore names {min(unknown_names)!r}, which is not an argument; "
                 "for a global or a helper, use untracked="
             )
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
         """Return the arguments that belong in the key, including defaults.
 
-        The result is the same for ``f(1)`` and ``f(x=1)``. An ignored ``self`` is replaced by its
-        class, because the method may call any code of that class.
+        The result is the same for ``f(1)`` and ``f(x=1)``.
 
         Raises:
             TypeError: The arguments do not fit the signature.
         """
-        values = args
-        if kwargs or not self._is_simple or len(args) != len(self._listed):
-            values = list(_bound(self._outer, args, kwargs).values())
-        elif not self._ignored:  # the usual call
-            return list(map(Argument, self._slots, self._names, args, self._defaults))
-        found: list[Argument] = []
-        for at, (parameter, value) in enumerate(zip(self._listed, values, strict=True)):
+        # Binding is slow, and is not needed if each parameter is passed by position.
+        if not kwargs and self._are_all_positional and len(args) == len(self._parameters):
+            # Hot path: most cache hits come here, so this loop runs in C.
+            arguments = list(map(Argument, self._slots, self._names, args, self._defaults))
+        else:
+            arguments = self._bind_arguments(args, kwargs)
+
+        if self._ignored:
+            return self._without_ignored(arguments)
+        return arguments
+
+    def _bind_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
+        """Match a call to the signature, with one result for each item of *args and **kwargs."""
+        values = _bind_with_defaults(self._outer, args, kwargs)
+        arguments: list[Argument] = []
+        for position, parameter in enumerate(self._parameters):
             name = parameter.name
-            kind = parameter.kind
-            default = parameter.default
-            if kind is not parameter.VAR_POSITIONAL and kind is not parameter.VAR_KEYWORD:
-                found.append(Argument(self._slots[at], name, value, default))
+            value = values[name]
+            if parameter.kind not in VARIADIC:
+                arguments.append(Argument(self._slots[position], name, value, parameter.default))
             elif name in self._ignored and self._outer == self._inner:
-                continue
-            elif kind is parameter.VAR_KEYWORD:
-                found += [Argument(keyword, keyword, item) for keyword, item in value.items()]
+                continue  # ``ignore=["kwargs"]`` means the function's own, never a wrapper's
+            elif parameter.kind is Parameter.VAR_KEYWORD:
+                arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
-                is_matched = not self._is_shifted and fits(self._inner, args, kwargs)
-                names = dict(enumerate(self._inner_names)) if is_matched else {}
-                found += [
-                    Argument(i, names.get(i, f"{name}[{i - at}]"), item, is_matched=is_matched)
-                    for i, item in enumerate(value, at)
-                ]
-        if not self._ignored:
-            return found
-        return [
-            argument._replace(value=ClassOf(type(argument.value)))
-            if argument.name in self._ignored
-            else argument
-            for argument in found
-            if argument.name not in self._ignored or argument.name == "self"
-        ]
+                is_matched = not self._are_args_shifted and fits(self._inner, args, kwargs)
+                arguments += self._expand_star_args(name, value, position, is_matched)
+        return arguments
+
+    def _expand_star_args(
+        self, parameter_name: str, values: Sequence[Any], first_position: int, is_matched: bool
+    ) -> list[Argument]:
+        """Return one argument for each item of ``*args``.
+
+        If a decorator passes them on unchanged (``is_matched``), they get the names of the wrapped
+        function's parameters. Otherwise they are called ``args[0]``, ``args[1]`` and so on.
+        """
+        arguments = []
+        for index, value in enumerate(values):
+            position = first_position + index
+            if is_matched and position < len(self._inner_names):
+                name = self._inner_names[position]
+            else:
+                name = f"{parameter_name}[{index}]"
+            arguments.append(Argument(position, name, value, is_matched=is_matched))
+        return arguments
+
+    def _without_ignored(self, arguments: Sequence[Argument]) -> list[Argument]:
+        """Drop the arguments that the ``ignore`` option lists."""
+        kept = []
+        for argument in arguments:
+            if argument.name not in self._ignored:
+                kept.append(argument)
+            elif argument.name == "self":
+                # The class stays in the key, because the method may call any code of that class.
+                kept.append(argument._replace(value=ClassOf(type(argument.value))))
+        return kept
 
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return all arguments by parameter name, including the ignored ones."""
-        inner = _bound(self._inner, args, kwargs) if fits(self._inner, args, kwargs) else {}
-        return inner | _bound(self._outer, args, kwargs)
+        inner_arguments = {}
+        if fits(self._inner, args, kwargs):
+            inner_arguments = _bind_with_defaults(self._inner, args, kwargs)
+        return inner_arguments | _bind_with_defaults(self._outer, args, kwargs)
 
 
 def _slot_of(parameter: Parameter, position: int) -> int | str:
@@ -186,43 +231,63 @@ def fits(signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str,
     return True
 
 
-class ClassOf(NamedTuple):
-    """The class of an ignored ``self``, which replaces the instance in the key."""
-
-    kind: type
+def _bind_with_defaults(
+    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    bound = call_user_code(signature.bind, *args, **kwargs)
+    bound.apply_defaults()
+    return bound.arguments
 
 
 def seed_parameters(function: Any) -> frozenset[str]:
     """Return the local names that a function uses as seeds, as in ``default_rng(seed)``."""
     if not isinstance(function, FunctionType):
         return frozenset()
-    uses = [event for event, _ in analyze(function.__code__).events if isinstance(event, Use)]
-    return frozenset(
-        seed.name
-        for maker, seed in pairwise(uses)
-        if (maker.name, *maker.path)[-1] in _GENERATORS and not seed.is_global and not seed.path
-    )
+
+    events = analyze(function.__code__).events
+    uses = [event.action for event in events if isinstance(event.action, Use)]
+
+    # In the bytecode of a call, the first argument is loaded right after the function.
+    seeds = set()
+    for callee, argument in pairwise(uses):
+        callee_name = callee.path[-1] if callee.path else callee.name
+        is_local_variable = not argument.is_global and not argument.path
+        if callee_name in _SEEDED_CALLS and is_local_variable:
+            seeds.add(argument.name)
+    return frozenset(seeds)
 
 
-def _shifts(wrapper: Any) -> bool:
+def _has_shifting_wrapper(function: Callable[..., Any]) -> bool:
+    """Return whether any decorator around a function changes the positions of its arguments."""
+    outermost_shifting = inspect.unwrap(function, stop=_shifts_positional_arguments)
+    # If there is none, `unwrap` has returned the innermost function, which wraps nothing.
+    return hasattr(outermost_shifting, "__wrapped__")
+
+
+def _shifts_positional_arguments(wrapper: Any) -> bool:
     """Return whether a decorator's wrapper passes ``*args`` on at other positions.
 
     An example is a wrapper that calls ``f(session, *args)``.
     """
-    is_object = type(wrapper) not in (FunctionType, MethodType)
-    function = type(wrapper).__call__ if is_object else getattr(wrapper, "__func__", wrapper)
+    is_callable_object = type(wrapper) not in (FunctionType, MethodType)
+    if is_callable_object:
+        function = type(wrapper).__call__
+    else:
+        function = getattr(wrapper, "__func__", wrapper)
+
+    # Native code cannot be analyzed. Our own wrappers (`StandsFor`) pass arguments on unchanged.
     if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
         return False
+
     code = function.__code__
-    held = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
-    wrapped = [name for name, value in held.items() if value is wrapper.__wrapped__]
-    rest = inspect.getargs(code).varargs
-    return rest is not None and shifts_arguments(code, rest, code.co_argcount - is_object, wrapped)
+    args_name = inspect.getargs(code).varargs
+    if args_name is None:
+        return False
 
+    leading_count = code.co_argcount
+    if is_callable_object:
+        leading_count -= 1  # the caller does not pass ``self``
 
-def _bound(
-    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> dict[str, Any]:
-    bound = call_user_code(signature.bind, *args, **kwargs)
-    bound.apply_defaults()
-    return bound.arguments
+    variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
+    wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
+    return shifts_arguments(code, args_name, leading_count, wrapped_names)

@@ -1,0 +1,291 @@
+"""Decides which files and variables a cached result from an untrusted writer may make us check.
+
+Each result lists the inputs that it depends on (its *trace*). A malicious writer could list any
+file, and learn about the file from whether the reader then has a hit. So a trace without a trusted
+signature may list only what the reader's own call refers to. See docs/design/inputs.md#trust.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zoneinfo
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from functools import cached_property
+from typing import Final, assert_never
+
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
+from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.inputs import environment, files
+from tiercluster.memoize.inputs.files import Listing
+from tiercluster.memoize.inputs.traces import (
+    Input,
+    Kind,
+)
+from tiercluster.platforms.paths import is_remote, os_path
+
+from .default_keys import Call, DefaultKeys
+
+MAX_STATES: Final = 3  # accepted states of one input: as it was, absent, and empty
+MAX_DEPTH: Final = 8  # directory levels in a glob pattern, which may be an untrusted argument
+MAX_REPEATS: Final = 8  # how often a trace may list one file or listing, under different names
+
+# The standard library reads these public tables for the user's code.
+_TIME_ZONE_DIRECTORIES = tuple(os_path.join(directory, "") for directory in zoneinfo.TZPATH)
+_MEDIA_TYPES_FILE = re.compile(r"/etc/(\w+/)?mime\.types")
+# Such as "part_{}.csv" or "*.csv". Without a suffix, the string may be any message.
+_FILE_NAME_TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")
+
+
+class InputAllowlist:
+    """Allows only the inputs that the reader's own call refers to.
+
+    The allowed names come from the strings in the call's code, globals and arguments, and from the
+    environment variables that those mention.
+
+    Args:
+        scheme: Derives the keys of the function.
+        call: The reader's call.
+        inputs: All inputs that `allows` will be asked about.
+    """
+
+    def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
+        self._input_checker = scheme.input_checker_for(call)
+        self._inputs = inputs
+        self._names = scheme.names_of(call, ())
+        self._allowed_variables = self._find_allowed_variables()
+
+        # The value of an allowed variable, such as DATA_DIR, may name further files.
+        settings = [name for name in self._allowed_variables if environment.may_be_setting(name)]
+        if settings:
+            self._names = scheme.names_of(call, [os.getenv(name) for name in settings])
+
+        # A file's name may be one word of a string, as in the command "sort data/a.txt".
+        self._call_strings = self._names.possible_names()
+        words = [word for text in self._call_strings for word in text.split()]
+        self._call_strings.update(word for word in words if "." in word)
+
+        # A path may be joined from the segments of those strings and of the working directory.
+        self._known_segments = {part for text in self._call_strings for part in text.split("/")}
+        self._known_segments.update(files.working_directory().split("/"))
+        self._known_segments.update(("", os.curdir, os.pardir))
+
+        self._files_in_allowed_listings: set[str] = set()
+        self._check_counts = Counter[tuple[int, int, bytes]]()  # by device, inode and glob pattern
+
+    def allows(self, recorded: Input) -> bool:
+        """Return whether an input is safe to check, because our own call might have recorded it.
+
+        Call this once for each input, and for directory listings first, because those permit the
+        files in them.
+        """
+        name_length = len(recorded.name) + len(recorded.pattern)
+        if len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS:
+            return False
+
+        match recorded.kind:
+            case Kind.FILE | Kind.OUTPUT | Kind.SIZE_AND_TIME | Kind.PRESENCE | Kind.LINK:
+                is_allowed = not recorded.pattern and self._allows_file(recorded)
+                return is_allowed and self._count_check(recorded)
+            case Kind.TREE:
+                return self._allows_tree(recorded)
+            case Kind.LISTING:
+                return self._allows_listing(recorded) and self._count_check(recorded)
+            case Kind.VARIABLE:
+                return os.fsdecode(recorded.name) in self._allowed_variables
+            case Kind.SETTINGS | Kind.CHECKOUT:
+                # The reader decides what these two stand for, so they are safe unless repeated.
+                return self._counts_by_kind[recorded.kind] == 1
+            case Kind.UNTRACKED | Kind.DOUBLE:
+                return True  # checking these reads no file or variable
+            case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET | Kind.GLOBAL:
+                return False  # a hit would reveal the reader's libraries, secrets or globals
+            case _:
+                assert_never(recorded.kind)
+
+    @cached_property
+    def _counts_by_kind(self) -> Counter[Kind]:
+        return Counter(recorded.kind for recorded in self._inputs)
+
+    def _count_check(self, recorded: Input) -> bool:
+        """Count a check of a file or listing, and return whether it is within `MAX_REPEATS`.
+
+        Files are counted by inode, so that an untrusted writer cannot make the reader check the
+        same file over and over under different names.
+        """
+        status = files.status_of(self._input_checker.path_of(recorded))
+        if status is None:
+            return True
+
+        identity = (status.st_dev, status.st_ino, recorded.pattern)
+        self._check_counts[identity] += 1
+        return self._check_counts[identity] <= MAX_REPEATS
+
+    # --- environment variables ------------------------------------------------------------------
+
+    def _find_allowed_variables(self) -> set[str]:
+        """Return those of the listed environment variables that our own call might read."""
+        listed = {os.fsdecode(each.name) for each in self._inputs if each.kind is Kind.VARIABLE}
+        if not listed:
+            return set()
+
+        mentioned = set(self._names.possible_variables())
+        mentioned.update(text.upper() for text in self._names.possible_names())
+        mentioned.update(name.upper() for name in self._input_checker.read_settings())
+
+        allowed = set()
+        for name in listed:
+            may_be_read = (
+                name.upper() in mentioned
+                or environment.READ_BY_PYTHON.fullmatch(name)
+                or self._is_api_client_setting(name)
+            )
+            # A secret is never allowed, since the writer could test guesses against it.
+            if may_be_read and not is_secret(name, os.getenv(name)):
+                allowed.add(name)
+        return allowed
+
+    def _is_api_client_setting(self, name: str) -> bool:
+        """Return whether an environment variable is an API client's setting that may be checked.
+
+        Its name must suggest a service, as ``OPENAI_BASE_URL`` does. It must also be unset, or
+        begin with the name of a library that the code uses.
+        """
+        if not environment.selects_service(name):
+            return False
+        if name not in os.environ:
+            return True
+
+        library = name.partition("_")[0].lower()
+        return bool(library) and any(word.lower().endswith(library) for word in self._names.identifiers)
+
+    # --- files and directories ------------------------------------------------------------------
+
+    def _allows_file(self, recorded: Input) -> bool:
+        """Return whether our own call refers to a file, directly or through a pattern."""
+        path = self._safe_absolute_path(recorded)
+        if path is None:
+            return False
+
+        is_public_table = path.startswith(_TIME_ZONE_DIRECTORIES) or _MEDIA_TYPES_FILE.fullmatch(
+            path
+        )
+        if is_public_table or self._is_named_by_call(recorded, path):
+            return True
+        if path in self._companion_files or path in self._files_in_allowed_listings:
+            return True
+        return self._matches_template(recorded, path)
+
+    def _matches_template(self, recorded: Input, path: str) -> bool:
+        """Return whether a file matches a string of the call such as ``f"part_{i}.csv"``.
+
+        The call must also mention the file's directory. Hidden files never match.
+        """
+        directory, name = os_path.split(os.fsdecode(recorded.name))
+        if name.startswith(".") or _contains_user_home(os_path.dirname(path)):
+            return False
+        if not self._has_only_known_segments(directory):
+            return False
+        return any(fnmatchcase(name, pattern) for pattern in self._file_name_patterns)
+
+    def _allows_tree(self, recorded: Input) -> bool:
+        """Return whether a whole directory tree may be checked, and count that check."""
+        path = self._safe_absolute_path(recorded)
+        if path is None or not self._names.directory_above(path):
+            return False
+        # A tree takes the same work whatever its pattern is, so all patterns count as one.
+        return self._allows_file(recorded) and self._count_check(replace(recorded, pattern=b""))
+
+    def _allows_listing(self, recorded: Input) -> bool:
+        """Return whether our own call might list this directory with this glob pattern.
+
+        If the call itself spells out the pattern, the matching files become allowed as well.
+        """
+        path = self._safe_absolute_path(recorded)
+        if path is None or _contains_user_home(path) or not self._is_named_by_call(recorded, path):
+            return False
+
+        # ``rglob("*.csv")`` is recorded as "**/*.csv", although the call contains only "*.csv".
+        pattern = os.fsdecode(recorded.pattern)
+        may_recurse = "rglob" in self._names.identifiers or "**" in self._known_segments
+        if may_recurse or self._names.directory_above(path):
+            written_pattern = pattern.removeprefix("**/")
+        else:
+            written_pattern = pattern
+
+        if written_pattern not in self._glob_patterns and pattern not in self._glob_patterns:
+            return False
+        if "**" in pattern and not files.is_searchable(path):
+            return False
+
+        is_in_call = any(text.endswith(written_pattern) for text in self._call_strings)
+        if is_in_call and written_pattern != "*":
+            self._files_in_allowed_listings.update(Listing(path, pattern).paths())
+        return True
+
+    def _safe_absolute_path(self, recorded: Input) -> str | None:
+        """Return the absolute path of an input, or None if the path must never be checked."""
+        # A detour such as ``private/../data`` would reveal whether the first directory exists.
+        name = os.fsdecode(recorded.name)
+        is_normalized = not name or name == os_path.normpath(name)
+        if "\0" in name or not is_normalized or is_remote(name):
+            return None
+
+        path = os_path.join(files.working_directory(), self._input_checker.path_of(recorded))
+        path = os_path.normpath(re.sub("^/+", "/", path))  # `normpath` would keep a leading "//"
+
+        # Reading a file in /proc or /dev may never end.
+        return None if files.is_kernel_path(f"{path}/") else path
+
+    def _is_named_by_call(self, recorded: Input, path: str) -> bool:
+        """Return whether the call's strings mention a path, or a directory that contains it.
+
+        A directory does not cover the hidden files and directories below it.
+        """
+        if self._has_only_known_segments(os.fsdecode(recorded.name)):
+            return True
+
+        directory = self._names.directory_above(path)
+        if not directory:
+            return False
+        below_directory = path[len(directory) - 1 :]
+        return "/." not in below_directory
+
+    def _has_only_known_segments(self, name: str) -> bool:
+        """Return whether each segment of a path occurs in the call or the working directory."""
+        return self._known_segments.issuperset(name.split("/"))
+
+    @cached_property
+    def _file_name_patterns(self) -> list[str]:
+        """The call's templates for file names, as glob patterns."""
+        templates = [text for text in self._known_segments if _FILE_NAME_TEMPLATE.fullmatch(text)]
+        return [template.replace("{}", "*") for template in templates]
+
+    @cached_property
+    def _glob_patterns(self) -> set[str]:
+        """The patterns with which the call might list a directory."""
+        patterns = {Listing.from_glob(text, "").pattern for text in self._call_strings} | {"*"}
+        return {glob for glob in patterns if glob.count("/") < MAX_DEPTH and os.pardir not in glob}
+
+    @cached_property
+    def _companion_files(self) -> set[str]:
+        """The companions, such as write-ahead logs, of the files recorded with the result."""
+        companions: set[str] = set()
+        for recorded in self._inputs:
+            if recorded.kind in (Kind.FILE, Kind.SIZE_AND_TIME):
+                path = self._safe_absolute_path(recorded)
+                if path is not None:
+                    companions.update(files.companion_files(path))
+        return companions
+
+
+def _contains_user_home(directory: str) -> bool:
+    """Return whether a directory is or contains the user's home, and is not the working one.
+
+    Most paths lead through such directories, so mentioning them gives no access to their files.
+    """
+    contains_home = os_path.expanduser("~/").startswith(os_path.join(directory, ""))
+    return contains_home and directory != files.working_directory()
