@@ -1,4 +1,4 @@
-"""Finds the credentials in a pickled result, which every reader of the cache could export.
+"""Searches a pickled result for credentials, which would be exposed to every reader of the cache.
 
     anywhere              a client token, or the value of a secret environment variable
     in a dict or a pair   a credential's name, with a value in the form of a key or a header
@@ -29,52 +29,72 @@ MAX_NAME_CHARS: Final = 48
 MAX_VALUE_CHARS: Final = 8192  # only this much of a value is searched
 MAX_TOKENS: Final = 16  # with more different values, a name like "token" is a column of data
 
-_PASSWORDS = (
-    *("password", "passwd", "passphrase", "api_key", "apikey", "secret_key", "access_key"),
-    *("private_key", "client_secret", "secret_value", "api_token", "auth_token", "access_token"),
+_PASSWORD_NAMES = (
+    "password",
+    "passwd",
+    "passphrase",
+    "api_key",
+    "apikey",
+    "secret_key",
+    "access_key",
+    "private_key",
+    "client_secret",
+    "secret_value",
+    "api_token",
+    "auth_token",
+    "access_token",
     "refresh_token",
 )
-_HEADERS = ("authorization", "auth", "auth_header")
-_KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
-_URLS = ("url", "uri", "dsn", "connection_string")
-_NAMES = (*_KEYS, *_URLS, "cookie", "body")
+_HEADER_NAMES = ("authorization", "auth", "auth_header")
+_KEY_NAMES = (*_PASSWORD_NAMES, *_HEADER_NAMES, "token", "secret", "hmac_key", "subscription_key")
+_URL_NAMES = ("url", "uri", "dsn", "connection_string")
+_ALL_NAMES = (*_KEY_NAMES, *_URL_NAMES, "cookie", "body")
 # The last letters of all those names, which rule out most texts at little cost.
-_ENDINGS = frozenset(
+_NAME_ENDINGS = frozenset(
     ending
-    for name in _NAMES
+    for name in _ALL_NAMES
     for text in (name[-3:], name[-3:].upper(), name[-3:].title())
     for ending in (text, text.encode())
 )
 
-_LINE = lazy_pattern(rf"{PREFIX}[\w-]{{80}}".encode())
-_KEY = lazy_pattern(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
-_IDENTIFIER = lazy_pattern(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
-_HEADER = lazy_pattern(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
-_LOGIN = lazy_pattern(
+_CLIENT_TOKEN = lazy_pattern(rf"{PREFIX}[\w-]{{80}}".encode())
+_KEY_FORMAT = lazy_pattern(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
+_HEX_OR_UUID = lazy_pattern(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
+_AUTHORIZATION_VALUE = lazy_pattern(
+    r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})"
+)
+_URL_WITH_LOGIN = lazy_pattern(
     r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I
 )
+_ANY_PASSWORD_NAME = "|".join(_PASSWORD_NAMES)
 _LOGIN_FORM = lazy_pattern(
-    rf'([^\s&=]+=[^\s&]*&)*({"|".join(_PASSWORDS)})=[^&\s]|{{.*"({"|".join(_PASSWORDS)})": ?"[^"]',
+    rf"([^\s&=]+=[^\s&]*&)*({_ANY_PASSWORD_NAME})=[^&\s]"  # URL-encoded
+    rf'|{{.*"({_ANY_PASSWORD_NAME})": ?"[^"]',  # JSON
     re.I,
 )
 _SESSION_COOKIE = lazy_pattern(rf"(^|; ?){LOGIN_COOKIE}=[^;]{{16}}", re.I)
 _STRONG_PASSWORD = lazy_pattern(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
-_LONG_RUN = lazy_pattern(r"[A-Za-z\d]{12,}")
-_WORDS = lazy_pattern(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
-_PLAIN = frozenset((str, bytes, tuple, list, dict))
+_ALPHANUMERIC_RUN = lazy_pattern(r"[A-Za-z\d]{12,}")
+_CAMEL_CASE = lazy_pattern(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
+_BUILT_IN_TYPES = frozenset((str, bytes, tuple, list, dict))
 
 
-def credential_in(dump: Dump) -> str:
-    """Describe a credential in the pickle, without its value; empty if there is none."""
-    if PREFIX.encode() in dump.stream and _LINE().search(dump.stream):
+def find_credential(dump: Dump) -> str | None:
+    """Describe a credential in a pickle for an error message, without its value; None if none."""
+    if PREFIX.encode() in dump.stream and _CLIENT_TOKEN().search(dump.stream):
         return "the credentials of a tiercluster client"
+
     for name, value in os.environ.items():
         if _is_secret_variable(name, value) and os.fsencode(value) in dump.stream:
             return f"the value of ${name}"
+
     if _has_session_in_jar(dump):
         return "the cookie of a session"
-    name = _named_credential(dump)
-    return name and f"a credential under the name {name!r}"
+
+    credential_name = _find_named_credential(dump)
+    if credential_name is not None:
+        return f"a credential under the name {credential_name!r}"
+    return None
 
 
 def _is_secret_variable(name: str, value: str) -> bool:
@@ -82,75 +102,103 @@ def _is_secret_variable(name: str, value: str) -> bool:
 
     A password like "postgres" is not, since a result may hold that word for other reasons.
     """
-    if _LOGIN().search(value):
+    if _URL_WITH_LOGIN().search(value):
         return True
-    is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
+
+    is_distinctive = _KEY_FORMAT().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
     if not is_distinctive or name.endswith(NOT_THE_SECRET):
         return False
+    # The variable may only name a file with credentials.
     return is_secret(name, value) and not os_path.exists(value)
 
 
 def _has_session_in_jar(dump: Dump) -> bool:
-    """Return whether the pickle holds a session cookie in a cookie jar.
-
-    The jar of a response is ignored: many public pages give each visitor a session.
-    """
-    jars = sys.modules.get("http.cookiejar")
-    if jars is None or "http" not in dump.packages or b"set-cookie" in dump.stream:
+    """Return whether a pickle holds a session cookie in a cookie jar."""
+    cookiejar = sys.modules.get("http.cookiejar")
+    if cookiejar is None or "http" not in dump.packages:
         return False
-    cookies = (item for item in dump.objects if type(item) is jars.Cookie)
+
+    # The cookies that a response sets are harmless: many public pages give each visitor a session.
+    if b"set-cookie" in dump.stream:
+        return False
+
+    cookies = (item for item in dump.objects if type(item) is cookiejar.Cookie)
     return any(_SESSION_COOKIE().match(f"{cookie.name}={cookie.value}") for cookie in cookies)
 
 
-def _named_credential(dump: Dump) -> str:
+def _find_named_credential(dump: Dump) -> str | None:
     """Return the dict key or attribute name under which a pickle holds a credential, if any."""
-    likely = {text for text in dump.texts if text[-3:] in _ENDINGS and len(text) <= MAX_NAME_CHARS}
-    names = {text: name for text in likely if (name := _credential_name(text))}
-    if not names:
-        return ""
-    tokens = defaultdict[str, set[str]](set)
-    keys = {text for text, name in names.items() if name.endswith((*_KEYS, "cookie"))}
-    for text, value in _entries(dump.objects, keys):
-        if names[text].endswith("token") and not names[text].endswith(_PASSWORDS):
-            tokens[_text(text)].add(_text(value))
-        elif _has_form_of_credential(names[text], _text(value)):
-            return _text(text)
-    for name, values in tokens.items():
-        if len(values) <= MAX_TOKENS and any(map(_is_random_token, values)):
-            return name
-    return _credential_attribute(dump.objects, names)
+    # Hot path: a pickle may have millions of strings, and their last letters rule out most of them.
+    candidates = {
+        text for text in dump.texts if text[-3:] in _NAME_ENDINGS and len(text) <= MAX_NAME_CHARS
+    }
+
+    suspicious_names = {}  # such as {b"X-Api-Key": "x_api_key"}
+    for text in candidates:
+        name = _as_text(text).lower().replace("-", "_")
+        is_page_token = CURSOR().search(name)
+        if name.isidentifier() and name.endswith(_ALL_NAMES) and not is_page_token:
+            suspicious_names[text] = name
+    if not suspicious_names:
+        return None
+
+    key = _find_credential_in_containers(dump.objects, suspicious_names)
+    return key or _find_credential_attribute(dump.objects, suspicious_names)
 
 
-def _credential_name(text: str | bytes) -> str:
-    """Return a name in lower case with underscores if it suggests a credential; else empty."""
-    name = _text(text).lower().replace("-", "_")
-    is_listed = name.isidentifier() and name.endswith(_NAMES)
-    return name if is_listed and not CURSOR().search(name) else ""
+def _find_credential_in_containers(
+    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+) -> str | None:
+    """Return a key, such as "api_key", whose value in a dict or a pair looks like a credential.
 
-
-def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield each of these names with its value, from the dicts and pairs among the objects.
-
-    A header may have two spellings of its name before the value.
+    Args:
+        objects: All objects in a pickle.
+        suspicious_names: The keys to look for, each with its spelling in snake case.
     """
-    if not names:
+    keys = {key for key, name in suspicious_names.items() if name.endswith((*_KEY_NAMES, "cookie"))}
+    token_values = defaultdict[str, set[str]](set)
+
+    for key, value in _find_entries(objects, keys):
+        name = suspicious_names[key]
+        # Unlike "api_token", a name such as "token" is ambiguous, so it is judged below.
+        is_ambiguous = name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
+        if is_ambiguous:
+            token_values[_as_text(key)].add(_as_text(value))
+        elif _looks_like_credential(name, _as_text(value)):
+            return _as_text(key)
+
+    # If it has many different values, it is a column of data, such as the output of a tokenizer.
+    for token_key, values in token_values.items():
+        if len(values) <= MAX_TOKENS and any(_is_random_token(value) for value in values):
+            return token_key
+    return None
+
+
+def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each of these keys with its value, from the dicts and pairs among the objects."""
+    if not keys:
         return
+
     for item in objects:
         kind = type(item)
         if kind is tuple or kind is list:
-            if 2 <= len(item) <= 3 and type(item[0]) in (str, bytes) and item[0] in names:
+            # An HTTP header may be a triple, with two spellings of its name before the value.
+            is_pair_or_header = 2 <= len(item) <= 3 and type(item[0]) in (str, bytes)
+            if is_pair_or_header and item[0] in keys:
                 yield item[0], item[-1]
         elif kind is not str and issubclass(kind, dict):
-            for name in dict.keys(item) & names:
-                yield name, dict.get(item, name)
+            # Call the methods of `dict` itself, since a subclass may override them.
+            for key in dict.keys(item) & keys:
+                yield key, dict.get(item, key)
 
 
-def _has_form_of_credential(name: str, value: str) -> bool:
-    if name.endswith(_HEADERS) and _HEADER().match(value):
+def _looks_like_credential(name: str, value: str) -> bool:
+    """Return whether a value has the format that a credential of this name would have."""
+    if name.endswith(_HEADER_NAMES) and _AUTHORIZATION_VALUE().match(value):
         return True
     if name == "cookie":
         return bool(_SESSION_COOKIE().search(value))
-    return name.endswith(_KEYS) and bool(_KEY().fullmatch(value))
+    return name.endswith(_KEY_NAMES) and bool(_KEY_FORMAT().fullmatch(value))
 
 
 def _is_random_token(value: str) -> bool:
@@ -158,35 +206,49 @@ def _is_random_token(value: str) -> bool:
 
     A tokenizer's output is also called "token", and must not be taken for a credential.
     """
-    if not _KEY().fullmatch(value) or _IDENTIFIER().fullmatch(value):
+    if not _KEY_FORMAT().fullmatch(value) or _HEX_OR_UUID().fullmatch(value):
         return False
-    return not all(map(_WORDS().fullmatch, _LONG_RUN().findall(value)))
+    long_runs = _ALPHANUMERIC_RUN().findall(value)
+    return any(not _CAMEL_CASE().fullmatch(run) for run in long_runs)
 
 
-def _is_credential_as_attribute(name: str, value: object) -> bool:
-    if name == "body":
-        return bool(_LOGIN_FORM().match(_text(value)))
-    if name.endswith(_URLS):
-        return bool(_LOGIN().search(_text(value)))
-    if name.endswith(_HEADERS):  # a user and a password
-        return type(value) is tuple and [*map(type, value)] == [str, str]
-    return name.endswith(_PASSWORDS) and bool(_text(value))
+def _find_credential_attribute(
+    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+) -> str | None:
+    """Return the name of an object's attribute that holds a credential and has been pickled.
+
+    Args:
+        objects: All objects in a pickle.
+        suspicious_names: The attribute names to look for, each with its spelling in snake case.
+    """
+    credential_ids = defaultdict[str, set[int]](set)  # by the name of the attribute
+    for item in objects:
+        if type(item) in _BUILT_IN_TYPES or issubclass(type(item), type):
+            continue
+        for name, value in attributes(item).items():
+            if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
+                credential_ids[name].add(id(value))
+
+    # A class may leave its credential out of the pickle. Otherwise it is in a pickled state dict.
+    for name, value in _find_entries(objects, set(credential_ids)):
+        if id(value) in credential_ids[name]:
+            return str(name)
+    return None
 
 
-def _credential_attribute(objects: Sequence[Any], names: Mapping[Any, str]) -> str:
-    """Return the name of an attribute that is a credential, unless its class has left it out."""
-    suspects = {
-        (text, id(value))
-        for item in objects
-        if type(item) not in _PLAIN and not issubclass(type(item), type)
-        for text, value in attributes(item).items()
-        if text in names and _is_credential_as_attribute(names[text], value)
-    }
-    pickled = _entries(objects, {text for text, _ in suspects})
-    return next((text for text, value in pickled if (text, id(value)) in suspects), "")
+def _is_credential_attribute(name: str, value: object) -> bool:
+    """Return whether an object's attribute, such as ``password`` or ``url``, holds a credential."""
+    if name == "body":  # of an HTTP request
+        return bool(_LOGIN_FORM().match(_as_text(value)))
+    if name.endswith(_URL_NAMES):
+        return bool(_URL_WITH_LOGIN().search(_as_text(value)))
+    if name.endswith(_HEADER_NAMES):  # such as ``auth=("user", "password")``
+        return type(value) is tuple and [type(part) for part in value] == [str, str]
+    return name.endswith(_PASSWORD_NAMES) and bool(_as_text(value))
 
 
-def _text(value: object) -> str:
+def _as_text(value: object) -> str:
+    """Return the beginning of a str or bytes value as text; empty for any other value."""
     if type(value) is bytes:
         return value[:MAX_VALUE_CHARS].decode("latin-1")
     return value[:MAX_VALUE_CHARS] if type(value) is str else ""

@@ -1,17 +1,17 @@
-"""Pickles a result so that it comes back the same, or refuses it.
+"""Pickles a cached function's result so that it comes back the same, or else refuses to pickle it.
 
-Left to itself, pickle drops in silence whatever a class chooses not to keep. Here each object is
-looked at on its way into the pickle:
+Left to itself, pickle silently drops whatever a class chooses not to keep. Here each object is
+examined on its way into the pickle:
 
     a class or function of the user's --> by name, found as in the function's own script
     a sentinel -------------------------> by name, so that ``is`` still holds
     a registered type ------------------> by its parts
-    an array or a table ----------------> refused if its shape knows of a loss
+    an array or a table ----------------> refused if it is known that something would be lost
     an object whose class a global made > by that global, as ``units.Quantity``
     an object that pickles itself ------> refused if a copy lacks an attribute of the user's
 
-A copy can have effects, such as a second figure in pyplot. So a pickle is loaded on trial only if
-it leaves out such an attribute. Stored pickles name the functions of the last section.
+A copy can have side effects, such as a second figure in pyplot. So a pickle is loaded as a test
+only if it leaves out such an attribute. Stored pickles name the functions of the last section.
 See docs/design/values.md#signed-pickles.
 """
 
@@ -47,7 +47,6 @@ from tiercluster.values.classes import (
     WouldBeLost,
     attributes,
     class_named,
-    current_scope,
     definitions,
     module_of,
     name_of,
@@ -59,21 +58,30 @@ from tiercluster.values.classes import (
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import stays_in_band
 
+from .sentinels import SCALAR_TYPES, GlobalName, SentinelFinder, full_name, script_globals
+
 PROTOCOL: Final = 5
 MAX_STATE_DEPTH: Final = 4  # levels of containers searched for an object's attributes
 
-_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _LEFT_OUT = "the pickle of {} leaves out its {!r}"
-_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
-_BUILT_IN = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
-_FILLING = ("__new__", "__setitem__", "append", "extend")  # pickle calls these to restore contents
-_FIELDS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
+_PICKLING_METHODS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
+_NEW_ARGS_METHODS = ("__getnewargs__", "__getnewargs_ex__")
+_BUILT_INS = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
+# Pickle calls these to restore the contents of a built-in type.
+_RESTORING_METHODS = ("__new__", "__setitem__", "append", "extend")
+# Dataclasses, pydantic models and named tuples list their fields here.
+_FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
+
+# What ``__reduce__`` returns: a callable and its arguments, and optionally the state, the list
+# items, the dict items, and a function that sets the state.
+_Reduction = tuple[Any, ...]
 
 
 class Dump(NamedTuple):
     """A pickle, and what it refers to.
 
     Attributes:
+        arrays: The large buffers that are stored outside the stream.
         packages: The top-level packages of its classes and functions, and of their bases.
         texts: Its strings, paths and bytes, which may name files.
         objects: All that it holds, except numbers.
@@ -84,6 +92,13 @@ class Dump(NamedTuple):
     packages: set[str]
     texts: list[str | bytes]
     objects: Sequence[Any]
+
+
+class _PossibleLoss(NamedTuple):
+    """An object, and the attributes that its pickle leaves out, but that loading may rebuild."""
+
+    item: Any
+    attribute_names: Sequence[str]
 
 
 def dump(value: Any, *, is_guarded: bool) -> Dump:
@@ -97,42 +112,59 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
         WouldBeLost: The check has found that the value would not come back the same.
     """
     file = io.BytesIO()
-    arrays: list[list[Buffer]] = []
-    pickler = (_GuardedPickler if is_guarded else _Pickler)(file, arrays)
+    buffers: list[list[Buffer]] = []
+    pickler = _GuardedPickler(file, buffers) if is_guarded else _Pickler(file, buffers)
     pickler.dump(value)
-    pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
-    held = [item for _, item in pickler.memo.copy().values()]
-    pickler.check(value, held)
-    texts = [item for item in held if type(item) is str or type(item) is bytes]
-    if "pathlib" in pickler.packages:
-        texts += [str(item) for item in held if issubclass(type(item), PurePath)]
-    packages = pickler.packages - {"tiercluster"}  # later releases keep our helpers for pickles
-    found = Dump(file.getvalue(), [array for [array] in arrays], packages, texts, held)
-    if pickler.doubted:
-        pickler.dump([item for item, _ in pickler.doubted])
-        _check_copies(file.getvalue(), found.arrays, pickler.doubted)
-    return found
+    # A second pickle tells `load` what to verify. It consists mostly of references into the first.
+    pickler.dump(pickler.expected_attributes.copy())
+
+    objects = [item for _, item in pickler.memo.copy().values()]  # all that has been pickled
+    pickler.check_result(value, objects)
+
+    result = Dump(
+        stream=file.getvalue(),
+        arrays=[array for [array] in buffers],
+        packages=pickler.packages - {"tiercluster"},  # later releases can still load our pickles
+        texts=_texts_among(objects, may_have_paths="pathlib" in pickler.packages),
+        objects=objects,
+    )
+
+    if pickler.possible_losses:
+        # A third pickle, which is not stored, gives the check access to the copies of the objects.
+        pickler.dump([loss.item for loss in pickler.possible_losses])
+        _verify_by_loading(file.getvalue(), result.arrays, pickler.possible_losses)
+    return result
 
 
-def _check_copies(
-    stream: bytes, arrays: Sequence[Buffer], doubted: Sequence[tuple[Any, Sequence[str]]]
+def _texts_among(objects: Sequence[Any], may_have_paths: bool) -> list[str | bytes]:
+    texts = [item for item in objects if type(item) is str or type(item) is bytes]
+    if may_have_paths:
+        texts += [str(item) for item in objects if issubclass(type(item), PurePath)]
+    return texts
+
+
+def _verify_by_loading(
+    stream: bytes, arrays: Sequence[Buffer], possible_losses: Sequence[_PossibleLoss]
 ) -> None:
-    """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out.
+    """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out."""
+    buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
+    unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
+    unpickler.load()  # the result
+    unpickler.load()  # the attributes that `load` verifies
+    copies = unpickler.load()  # the objects of ``possible_losses``
 
-    The last of the stream's three pickles lists the ``doubted`` objects.
-    """
-    unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=map(bytearray, arrays))  # noqa: S301
-    *_, copies = (unpickler.load() for _ in range(3))
-    for (item, names), copy in zip(doubted, copies, strict=True):
-        for name in names:
-            if _digest_of(item, name) != _digest_of(copy, name):
-                raise WouldBeLost(_LEFT_OUT.format(type(item).__qualname__, name))
+    for loss, copy in zip(possible_losses, copies, strict=True):
+        for name in loss.attribute_names:
+            if _hash_attribute(loss.item, name) != _hash_attribute(copy, name):
+                raise WouldBeLost(_LEFT_OUT.format(type(loss.item).__qualname__, name))
 
 
-def _digest_of(item: Any, name: str) -> bytes | None:
-    """Hash an attribute as far as it can be seen; None if there is none."""
-    held = attributes(item)
-    return Rereading(Labels(), {}, "", is_strict=False).digest(held[name]) if name in held else None
+def _hash_attribute(item: Any, name: str) -> bytes | None:
+    """Hash an attribute, skipping any unhashable parts. Return None if it does not exist."""
+    attrs = attributes(item)
+    if name not in attrs:
+        return None
+    return Rereading(Labels(), hash_by={}, checkout="", is_strict=False).digest(attrs[name])
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
@@ -145,22 +177,29 @@ def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
     """
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=arrays)  # noqa: S301
     value = unpickler.load()
-    for item, expected in unpickler.load():
-        found = attributes(item)
-        for name, attribute in expected.items():
-            if name not in found or not _is_same(found[name], attribute):
+
+    # A second pickle lists the objects with custom pickling methods, and what those must restore.
+    for item, expected_attributes in unpickler.load():
+        restored = attributes(item)
+        for name, expected in expected_attributes.items():
+            if name not in restored or not _is_same(restored[name], expected):
                 raise WouldBeLost(f"{type(item).__qualname__} does not restore its {name!r}")
     return value
 
 
-def _is_same(found: Any, expected: Any) -> bool:
-    if found is expected:
+def _is_same(actual: Any, expected: Any) -> bool:
+    """Return whether two values are identical, or are equal and of the same type."""
+    if actual is expected:
         return True
-    if type(found) is type(expected) is float:
-        return repr(found) == repr(expected)  # NaN equals nothing
-    with suppress(TypeError, ValueError):  # arrays
-        return type(found) is type(expected) and bool(found == expected)
-    return False
+    if type(actual) is not type(expected):
+        return False
+    if type(actual) is float:
+        return repr(actual) == repr(expected)  # NaN equals nothing
+
+    try:
+        return bool(actual == expected)
+    except (TypeError, ValueError):  # comparing arrays does not give a single truth value
+        return False
 
 
 class _Pickler(pickle.Pickler):
@@ -168,38 +207,45 @@ class _Pickler(pickle.Pickler):
 
     Attributes:
         packages: The top-level packages of the classes and functions in the pickle.
-        expected: Objects, each with attributes that its class's own code must restore.
-        doubted: Objects, each with the names of the attributes that its pickle leaves out.
+        expected_attributes: Objects, each with the attributes that its class's own code must
+            restore. These are plain tuples, because they are stored.
+        possible_losses: The objects whose pickles leave out attributes.
     """
 
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
         super().__init__(file, PROTOCOL, buffer_callback=partial(stays_in_band, arrays))
-        self._met: set[type] = set()
+        self._seen_classes: set[type] = set()
         self.packages: set[str] = set()
-        self.expected: list[tuple[Any, dict[str, Any]]] = []
-        self.doubted: list[tuple[Any, list[str]]] = []
+        self.expected_attributes: list[tuple[Any, dict[str, Any]]] = []
+        self.possible_losses: list[_PossibleLoss] = []
 
     def reducer_override(self, item: Any) -> Any:
-        """Pickle calls this once for each object that is not a plain scalar or container."""
+        """Return how to pickle an object, like ``__reduce__``, or NotImplemented for the default.
+
+        Pickle calls this once for each object that is not a plain scalar or container.
+        """
         kind: Any = type(item)
         if issubclass(kind, type):
             self.packages.update(_packages_of(item))
-            return _class_by_name(item)
+            return _reduce_class(item)
         if kind in (FunctionType, BuiltinFunctionType):
             self.packages.add(package_of(item))
-            return _function_by_name(item)
-        if kind not in self._met:
-            self._met.add(kind)
-            self._meet(kind)
-        return self._reduced(item)
+            return _reduce_function(item)
 
-    def _meet(self, kind: type) -> None:
+        if kind not in self._seen_classes:
+            self._seen_classes.add(kind)
+            self._inspect_class(kind)
+        return self._reduce_instance(item)
+
+    def _inspect_class(self, kind: type) -> None:
+        """Prepare for the first instance of a class."""
         self.packages.update(_packages_of(kind))
 
-    def _reduced(self, item: Any) -> Any:
-        return reduce(item) if (reduce := reducer_of(type(item))) else NotImplemented
+    def _reduce_instance(self, item: Any) -> Any:
+        reducer = reducer_of(type(item))
+        return reducer(item) if reducer else NotImplemented
 
-    def check(self, value: Any, held: Sequence[Any]) -> None:
+    def check_result(self, value: Any, objects: Sequence[Any]) -> None:
         """Check the pickled value as a whole, given all objects in it. A hook for subclasses."""
 
 
@@ -208,122 +254,193 @@ class _GuardedPickler(_Pickler):
 
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
         super().__init__(file, arrays)
-        self._sentinels = _Sentinels()
-        self._plain: set[type] = set()  # pickle keeps all the attributes of their objects
-        self._made: dict[type, tuple[str, str]] = {}  # see `_Sentinels.place_of_made`
-        self._tokens: set[int] = set()  # the id of each ``object()`` that has no name
-        self._entrusted: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` will get
+        self._sentinels = SentinelFinder()
+        self._plain_classes: set[type] = set()  # pickle keeps all the attributes of their objects
+        self._generated_classes: dict[type, GlobalName] = {}  # such as ``units.Quantity``
+        self._anonymous_object_ids: set[int] = set()  # of each ``object()`` that is not a global
+        self._library_state: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` gets
 
-    def _meet(self, kind: type) -> None:
-        super()._meet(kind)
-        self._sentinels.search_around(kind)
-        if place := self._sentinels.place_of_made(kind):
-            self._made[kind] = place
-        if shapes.registered_shape(kind) is None:
-            _check_finalizer(kind)
-            if not _hooks_of(kind) and native_base(kind) is object and kind is not object:
-                self._plain.add(kind)
+    def _inspect_class(self, kind: type) -> None:
+        """Work out how to pickle a class's instances. Raise `WouldBeLost` if that is unsafe."""
+        super()._inspect_class(kind)
+        self._sentinels.add_class(kind)
 
-    def _reduced(self, item: Any) -> Any:
+        generated_name = self._sentinels.find_generated_class(kind)
+        if generated_name is not None:
+            self._generated_classes[kind] = generated_name
+
+        if shapes.registered_shape(kind) is not None:
+            return  # the user has registered how to serialize this class
+
+        _refuse_if_owns_resource(kind)
+        is_pure_python = native_base(kind) is object and kind is not object
+        if is_pure_python and not _pickling_overrides(kind):
+            self._plain_classes.add(kind)
+
+    def _reduce_instance(self, item: Any) -> Any:
+        """Return how to pickle an object without a loss, or NotImplemented if the default does."""
         kind: Any = type(item)
-        if (sentinel := self._sentinels.by_name(item)) is not None:
-            return sentinel
-        if kind in self._plain:
+        sentinel = self._sentinels.find_sentinel(item)  # such as ``MISSING = object()``
+        if sentinel is not None:
+            return _sentinel, (sentinel.module, sentinel.path, kind.__qualname__, attributes(item))
+
+        if kind in self._plain_classes:
             return NotImplemented
         if kind is object:
-            self._tokens.add(id(item))
-        if (shape := shapes.registered_shape(kind)) is not None:
-            return _of_parts, (kind, *shape.components(item))
-        if (reduced := shapes.for_pickle(item)) is not NotImplemented:
-            return reduced
-        if id(item) in self._entrusted and shapes.library_name(kind):
-            return NotImplemented
-        shapes.check_no_known_loss(item)
-        if place := self._made.get(kind):
-            return _of_made_class, (*place, attributes(item))
-        if _converts_its_contents(kind):
-            return _with_contents_as_they_are(item)
-        return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
+            self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
 
-    def check(self, value: Any, held: Sequence[Any]) -> None:
+        # The user has registered how to split this type into parts.
+        shape = shapes.registered_shape(kind)
+        if shape is not None:
+            return _of_parts, (kind, *shape.components(item))
+
+        # Some arrays and tables need a special reduction, and some cannot be pickled faithfully.
+        reduction = shapes.for_pickle(item)
+        if reduction is not NotImplemented:
+            return reduction
+        if id(item) in self._library_state and shapes.library_name(kind):
+            return NotImplemented  # the library that holds this table will restore it
+        shapes.check_no_known_loss(item)
+
+        return self._reduce_unusual_instance(item)
+
+    def _reduce_unusual_instance(self, item: Any) -> Any:
+        """Reduce an instance of a generated class, or of a class that takes part in pickling."""
+        kind: Any = type(item)
+        if kind in self._generated_classes:
+            module, path = self._generated_classes[kind]
+            return _of_made_class, (module, path, attributes(item))
+        if _converts_its_contents(kind):
+            return _reduce_as_built_in(item)
+        if _pickling_overrides(kind):
+            return self._reduce_with_overrides(item)
+        return NotImplemented
+
+    def check_result(self, value: Any, objects: Sequence[Any]) -> None:
         """Refuse an unnamed ``object()`` in the result's containers or in the user's objects.
 
         Only the identity of such an object matters, and the user may hold the original elsewhere.
         One inside a library's object is left to that library.
         """
-        if not self._tokens:
+        if not self._anonymous_object_ids:
             return
-        own = set(filter(is_user_code, self._met))
-        states = [attributes(item) for item in held if type(item) in own]
-        if _not_within([[value], *states], self._tokens) != self._tokens:
+
+        user_classes = {kind for kind in self._seen_classes if is_user_code(kind)}
+        user_states = [attributes(item) for item in objects if type(item) in user_classes]
+        user_containers = [[value], *user_states]
+
+        ids_only_in_libraries = _ids_not_within(user_containers, self._anonymous_object_ids)
+        if ids_only_in_libraries != self._anonymous_object_ids:
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
-    def _by_its_hooks(self, item: Any) -> Any:
-        """Return the ``__reduce__`` value of an object that customizes its pickling."""
+    def _reduce_with_overrides(self, item: Any) -> Any:
+        """Reduce an object by its own pickling methods, and record what those leave out."""
         kind: Any = type(item)
-        reduce = reducer_of(kind)
-        reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
-        if isinstance(reduced, str) or issubclass(kind, Enum):  # it is looked up, not made
-            return reduced
-        if any(map(is_user_code, _hooks_of(kind).values())):
-            held = _state_of(item)
-            lost = _omitted(held, reduced)
-            self.expected.append((item, {name: held[name] for name in held if name not in lost}))
-        else:
-            held = attributes(item)
-            state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
-            # A value such as 1 or None may be in the reduction for another reason.
-            unsure = [name for name in held if type(held[name]) in _SCALARS and name not in state]
-            unsure += _omitted(held, reduced)
-            lost = [name for name in unsure if _is_added(kind, name, held[name])]
-            self._entrust(kind, state)
-            if not _omitted(held, reduced):
-                reduced = _without_other_constructor(kind, reduced)
-        for name in lost:  # a trial might open the file again, and so empty it
-            if isinstance(held[name], io.IOBase) and (held[name].closed or held[name].writable()):
-                raise WouldBeLost(_LEFT_OUT.format(kind.__qualname__, name))
-        if lost:
-            self.doubted.append((item, lost))
-        return reduced
+        reducer = reducer_of(kind)
+        reduction: Any = reducer(item) if reducer else item.__reduce_ex__(PROTOCOL)
+        if isinstance(reduction, str) or issubclass(kind, Enum):
+            return reduction  # loading will look up the original, so nothing can be lost
 
-    def _entrust(self, kind: type, state: dict[str, Any]) -> None:
-        """Skip the check for lost attributes on the values that a library's ``__setstate__`` gets.
+        defining_classes = _pickling_overrides(kind).values()
+        if any(is_user_code(defining_class) for defining_class in defining_classes):
+            self._audit_user_reduction(item, reduction)
+            return reduction
+        return self._audit_library_reduction(item, reduction)
 
-        A library may set attributes on its own tables, and set them again when it is loaded, as
-        statsmodels does with a formula.
+    def _audit_user_reduction(self, item: Any, reduction: _Reduction) -> None:
+        """Arrange for checks that the user's own pickling methods preserve every attribute."""
+        attrs = _attributes_to_preserve(item)
+        omitted = _omitted_attributes(attrs, reduction)
+        included = {name: value for name, value in attrs.items() if name not in omitted}
+
+        self.expected_attributes.append((item, included))
+        self._record_possible_loss(item, attrs, omitted)
+
+    def _audit_library_reduction(self, item: Any, reduction: _Reduction) -> _Reduction:
+        """Record the attributes that the user has added to an object and that its library omits.
+
+        Return the reduction to use.
         """
-        if "__setstate__" in _hooks_of(kind) and not is_user_code(kind):
-            self._entrusted.update({id(value): value for value in state.values()})
+        kind: Any = type(item)
+        attrs = attributes(item)
+        has_state_dict = len(reduction) > 2 and type(reduction[2]) is dict
+        state = reduction[2] if has_state_dict else {}
+
+        omitted = _omitted_attributes(attrs, reduction)
+        # A value such as 1 or None may be in the reduction by coincidence, so check its name too.
+        maybe_omitted = [
+            name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
+        ]
+        lost = [
+            name for name in maybe_omitted + omitted if _is_added_by_user(kind, name, attrs[name])
+        ]
+        self._record_possible_loss(item, attrs, lost)
+
+        # A library may set attributes on its own tables, and set them again when it is loaded, as
+        # statsmodels does with a formula. So those tables are exempt from the check for losses.
+        if "__setstate__" in _pickling_overrides(kind) and not is_user_code(kind):
+            self._library_state.update({id(value): value for value in state.values()})
+
+        if omitted:  # the class's own constructor may be needed to rebuild those
+            return reduction
+        return _bypass_subclass_constructor(kind, reduction)
+
+    def _record_possible_loss(self, item: Any, attrs: Mapping[str, Any], names: list[str]) -> None:
+        """Have `dump` load a test copy, to see whether these omitted attributes come back."""
+        for name in names:
+            # The test could open such a file again, and so truncate it.
+            value = attrs[name]
+            if isinstance(value, io.IOBase) and (value.closed or value.writable()):
+                raise WouldBeLost(_LEFT_OUT.format(type(item).__qualname__, name))
+
+        if names:
+            self.possible_losses.append(_PossibleLoss(item, names))
 
 
-# --- what a class leaves out ----------------------------------------------------------------------
+# --- subclasses of standard types -----------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
-def _hooks_of(kind: type) -> Mapping[str, Any]:
-    """Return the pickling methods that a class overrides, each with the class that defines it."""
-    bases = reversed(kind.__mro__[:-1])
-    found: dict[str, Any] = {name: base for base in bases for name in _HOOKS if name in vars(base)}
-    return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
+def _pickling_overrides(kind: type) -> Mapping[str, Any]:
+    """Return the pickling methods that a class overrides, each with the class that defines it.
 
-
-def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Rewrite a reduction so that loading bypasses the constructor of a standard type's subclass.
-
-    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
-
-    Python's own classes call a subclass with the arguments that their own constructor takes. An
-    exception that formats its message would do so twice, and most others would not load.
+    A function that is registered with `copyreg` is listed under the name "copyreg".
     """
-    hooks = _hooks_of(kind)
-    owner = hooks.get("__reduce_ex__") or hooks.get("__reduce__")
-    if reduced[0] is not kind or "copyreg" in hooks or owner is None or not is_standard(owner):
-        return reduced
-    base: Any = owner if issubclass(owner, native_base(kind)) else native_base(kind)
-    is_inherited = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
-    if is_inherited or not is_standard(base):
-        return reduced
-    return _made_as_base, (kind, base, *reduced[1]), *reduced[2:]
+    overrides: dict[str, Any] = {}
+    for base in reversed(kind.__mro__[:-1]):  # so that the nearest definition wins
+        for method in _PICKLING_METHODS:
+            if method in vars(base):
+                overrides[method] = base
+
+    if kind in copyreg.dispatch_table:
+        overrides["copyreg"] = kind
+    return overrides
+
+
+def _bypass_subclass_constructor(kind: Any, reduction: _Reduction) -> _Reduction:
+    """Rewrite a ``__reduce__`` tuple so that loading uses the constructor of a standard base class.
+
+    Python's own classes, such as `Exception`, call a subclass with the arguments that their own
+    constructor takes. A subclass that formats its message would do so twice, and most others would
+    fail to load.
+    """
+    constructor, arguments, *remainder = reduction
+    overrides = _pickling_overrides(kind)
+    if constructor is not kind or "copyreg" in overrides:
+        return reduction
+
+    reducing_class = overrides.get("__reduce_ex__") or overrides.get("__reduce__")
+    if reducing_class is None or not is_standard(reducing_class):
+        return reduction
+
+    # Take the more specific of the two. For example, OSError inherits from BaseException.
+    native = native_base(kind)
+    base: Any = reducing_class if issubclass(reducing_class, native) else native
+    has_same_constructor = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
+    if has_same_constructor or not is_standard(base):
+        return reduction
+
+    return (_made_as_base, (kind, base, *arguments), *remainder)
 
 
 @lru_cache(MAX_CLASSES)
@@ -333,320 +450,252 @@ def _converts_its_contents(kind: type) -> bool:
     Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
     """
     base = native_base(kind)
-    added = (ancestor for ancestor in kind.__mro__ if ancestor not in base.__mro__)
-    own = {name for ancestor in added for name in vars(ancestor)}
-    has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
-    if (
-        base not in _BUILT_IN
-        or not is_user_code(kind)
-        or has_hooks
-        or kind in copyreg.dispatch_table
-    ):
+    if base not in _BUILT_INS or not is_user_code(kind):
         return False
-    return not own.isdisjoint(_FILLING)
+
+    subclasses = [ancestor for ancestor in kind.__mro__ if ancestor not in base.__mro__]
+    overridden = {name for subclass in subclasses for name in vars(subclass)}
+
+    # A class that customizes its pickling is trusted to have taken care of this.
+    customizes_pickling = not overridden.isdisjoint(_PICKLING_METHODS + _NEW_ARGS_METHODS)
+    if customizes_pickling or kind in copyreg.dispatch_table:
+        return False
+    return not overridden.isdisjoint(_RESTORING_METHODS)
 
 
-def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
-    """Return a reduction that restores the contents by the built-in base class's methods.
+def _reduce_as_built_in(item: Any) -> _Reduction:
+    """Return a ``__reduce__`` tuple that restores an object by its built-in base class's methods.
 
-    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object. The
-    subclass's own methods are bypassed, because they could convert the contents a second time.
+    The subclass's own methods are bypassed, because they could convert the contents a second time.
     """
     kind: type = type(item)
-    base: Any = native_base(kind)
-    reduced: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
-    _, arguments, _, items, pairs = reduced[:5]
-    given = arguments[1:] if arguments[:1] == (kind,) else arguments
-    state = list(items or ()), list(pairs or ()), attributes(item)
-    return _made_as_base, (kind, base, *given), state, None, None, _fill
+    # The last three parts of a reduction are optional.
+    padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
+    _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
+    if arguments[:1] == (kind,):  # `copyreg.__newobj__` takes the class first
+        arguments = arguments[1:]
+
+    # Pickle would add the items with the subclass's methods, so `_fill` gets them as the state.
+    state = (list(list_items or ()), list(dict_items or ()), attributes(item))
+    return _made_as_base, (kind, native_base(kind), *arguments), state, None, None, _fill
 
 
-def _check_finalizer(kind: type) -> None:
+# --- what a class leaves out ----------------------------------------------------------------------
+
+
+def _refuse_if_owns_resource(kind: type) -> None:
     """Raise `WouldBeLost` if instances of a class may own a resource.
 
     A copy would close or delete what the original owns. A library is trusted to handle that, unless
     pickle would copy a file descriptor.
     """
-    owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
-    if owner is not None and is_user_code(owner):
+    finalizing_class = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
+    if finalizing_class is not None and is_user_code(finalizing_class):
         raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
-    is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
-    if kind is weakref.finalize or (is_copied_blindly and "fileno" in definitions(kind)):
+
+    uses_default_pickling = native_base(kind) is object and not _pickling_overrides(kind)
+    would_copy_descriptor = uses_default_pickling and "fileno" in definitions(kind)
+    if kind is weakref.finalize or would_copy_descriptor:
         raise WouldBeLost("it holds an open file or another resource, which a copy would not own")
 
 
-def _state_of(item: Any) -> dict[str, Any]:
-    """Return the attributes that the user's own pickling methods must preserve.
-
-    Caches are left out: cached properties, and the private attributes of an object that is hashed
-    by its value.
-    """
+def _attributes_to_preserve(item: Any) -> dict[str, Any]:
+    """Return the attributes that the user's own pickling methods must preserve: all but caches."""
     kind: Any = type(item)
-    is_value = kind.__hash__ not in (None, object.__hash__)
-    return {
-        name: value
-        for name, value in attributes(item).items()
-        if not isinstance(getattr(kind, name, None), cached_property)
-        if not (is_value and name.startswith("_") and name not in _fields_of(kind))
-    }
+    # An object that is hashed by value is immutable, so its private attributes are derived data.
+    is_hashed_by_value = kind.__hash__ not in (None, object.__hash__)
+
+    preserved = {}
+    for name, value in attributes(item).items():
+        is_cached_property = isinstance(getattr(kind, name, None), cached_property)
+        is_derived = is_hashed_by_value and name.startswith("_") and name not in _field_names(kind)
+        if not is_cached_property and not is_derived:
+            preserved[name] = value
+    return preserved
 
 
-def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
-    """Return the names of the attributes whose values are nowhere in the reduction.
+def _omitted_attributes(attrs: Mapping[str, Any], reduction: _Reduction) -> list[str]:
+    """Return the names of the attributes whose values are nowhere in a ``__reduce__`` tuple."""
+    arguments_and_state = reduction[1:3]
+    attribute_ids = {id(value) for value in attrs.values()}
+    missing_ids = _ids_not_within([arguments_and_state], attribute_ids)
+    return [name for name, value in attrs.items() if id(value) in missing_ids]
 
-    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
-    """
-    missing = _not_within([reduced[1:3]], set(map(id, held.values())))
-    return [name for name, value in held.items() if id(value) in missing]
 
-
-def _not_within(containers: list[Any], ids: set[int]) -> set[int]:
+def _ids_not_within(containers: list[Any], ids: set[int]) -> set[int]:
     """Return the ids whose objects are not in the containers, nor in nested plain containers."""
+    level = containers
     for _ in range(MAX_STATE_DEPTH):
         if not ids:
             break
-        containers = list(chain.from_iterable(map(_members, containers)))
-        ids = ids.difference(map(id, containers))
+        level = list(chain.from_iterable(map(_items_of, level)))
+        ids = ids.difference(map(id, level))
     return ids
 
 
-def _members(container: Any) -> Iterable[Any]:
+def _items_of(container: Any) -> Iterable[Any]:
     if type(container) is dict:
         return container.values()
     return container if type(container) in (tuple, list) else ()
 
 
-def _is_added(kind: type, name: str, held: Any) -> bool:
+def _is_added_by_user(kind: type, name: str, value: Any) -> bool:
     """Return whether the user has put this attribute on an object that a library pickles.
 
     A library knows which of its own attributes it can leave out.
     """
-    if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_user_code(type(held)):
-        return False
-    return _is_users_name(kind, name)
+    library_packages = _packages_of(kind) - {"builtins"}
+    value_type = type(value)
+    if package_of(value_type) in library_packages and not is_user_code(value_type):
+        return False  # the value is one of the library's own objects
+    return _is_user_attribute_name(kind, name)
 
 
 @lru_cache(MAX_CLASSES)
-def _is_users_name(kind: type, name: str) -> bool:
-    own = [base for base in kind.__mro__ if is_user_code(base)]
-    theirs = [base for base in kind.__mro__ if base not in own]
-    if name in definitions(kind) and name not in _own_slots(own):
+def _is_user_attribute_name(kind: type, name: str) -> bool:
+    """Return whether an attribute's name comes from the user, and not from a library."""
+    user_classes = [base for base in kind.__mro__ if is_user_code(base)]
+    library_classes = [base for base in kind.__mro__ if base not in user_classes]
+
+    # A name that the class itself defines, as for a property, belongs to that definition.
+    user_slots = {slot for base in user_classes for slot in vars(base).get("__slots__", ())}
+    if name in definitions(kind) and name not in user_slots:
         return False
-    if name.startswith("_") and not _assigns(map(vars, own), name):
+
+    # A private name is assumed to be the library's, unless the user's methods assign it.
+    user_namespaces = [vars(base) for base in user_classes]
+    if name.startswith("_") and not _any_function_assigns(user_namespaces, name):
         return False
-    modules = [globals_in(sys.modules.get(module_of(base))) for base in theirs]
-    return not _assigns([*map(vars, theirs), *modules], name)
+
+    library_namespaces: list[Mapping[str, Any]] = [vars(base) for base in library_classes]
+    library_namespaces += [globals_in(sys.modules.get(module_of(base))) for base in library_classes]
+    return not _any_function_assigns(library_namespaces, name)
 
 
-def _own_slots(classes: Iterable[type]) -> set[str]:
-    return {name for kind in classes for name in vars(kind).get("__slots__", ())}
+def _any_function_assigns(namespaces: Iterable[Mapping[str, Any]], attribute: str) -> bool:
+    """Return whether a function in one of these classes or modules assigns such an attribute."""
+    for namespace in namespaces:
+        for member in list(namespace.values()):
+            for code in code_of(member):
+                # The first test is much quicker than the analysis.
+                if attribute in code.co_names and attribute in analyze(code).assigned:
+                    return True
+    return False
 
 
-def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
-    """Whether a function in one of these assigns to an attribute of this name."""
-    members = chain.from_iterable(list(namespace.values()) for namespace in namespaces)
-    codes = chain.from_iterable(map(code_of, members))
-    return any(name in analyze(code).assigned for code in codes if name in code.co_names)
-
-
-# --- names ----------------------------------------------------------------------------------------
+# --- classes and functions ------------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
 def _packages_of(kind: type) -> frozenset[str]:
-    return frozenset(map(package_of, kind.__mro__))
+    return frozenset(package_of(base) for base in kind.__mro__)
 
 
-def _fields_of(kind: type) -> list[str]:
-    defined = definitions(kind)
-    declared = (defined.get(name) for name in _FIELDS)
-    listed = (fields for fields in declared if type(fields) in (dict, tuple))
-    return [str(name) for fields in listed for name in fields or ()]
+def _field_names(kind: type) -> list[str]:
+    """Return the fields of a dataclass, a pydantic model or a named tuple; empty for others."""
+    members = definitions(kind)
+    names: list[str] = []
+    for list_name in _FIELD_LISTS:
+        fields: Any = members.get(list_name)
+        if type(fields) in (dict, tuple):
+            names += [str(name) for name in fields]
+    return names
 
 
-def _full_name(kind: type) -> str:
-    return f"{module_of(kind)}:{kind.__qualname__}"
+def _reduce_class(kind: type) -> Any:
+    """Return a ``__reduce__`` tuple that finds a class by name; NotImplemented if pickle's will do.
 
-
-def _class_by_name(kind: type) -> Any:
-    """Return a reduction that finds a class by name; NotImplemented if pickle's own will do.
-
-    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
-
-    Pickle would look in ``__main__``, which in a worker is another program. It would also refuse a
-    class that a reload has replaced.
+    For a script's class, pickle would look in ``__main__``, which in a worker is another program.
+    It would also refuse a class that a reload has replaced, and overlook a change of its fields.
     """
+    # Pydantic creates a class for ``Page[Item]``, which need not be in any module.
     generic = vars(kind).get("__pydantic_generic_metadata__")
-    if generic and generic["origin"]:  # ``Page[Item]`` is a class that no module needs to hold
+    if generic and generic["origin"]:
         return getitem, (generic["origin"], generic["args"])
-    is_own = is_user_code(kind) and (_fields_of(kind) or class_named(_full_name(kind)) is not None)
-    if module_of(kind) != SCRIPT and not is_own:
-        return NotImplemented
-    return _class, (name_of(kind), _fields_of(kind))
+
+    if module_of(kind) != SCRIPT:
+        if not is_user_code(kind):
+            return NotImplemented
+        if not _field_names(kind) and class_named(full_name(kind)) is None:
+            return NotImplemented
+    return _class, (name_of(kind), _field_names(kind))
 
 
-def _function_by_name(function: Any) -> Any:
-    with suppress(LookupError, AttributeError):  # then pickle says why it has no name
+def _reduce_function(function: Any) -> Any:
+    """Return a ``__reduce__`` tuple that finds a script's function; NotImplemented for others."""
+    with suppress(LookupError, AttributeError):  # pickle's own error will explain that better
         if module_of(function) == SCRIPT and _global(SCRIPT, function.__qualname__) is function:
             return _global, (SCRIPT, function.__qualname__)
     return NotImplemented
 
 
-def _script() -> Mapping[str, Any]:
-    scope = current_scope.get()
-    return scope.script if scope and scope.script else globals_in(sys.modules[SCRIPT])
-
-
-class _Sentinels:
-    """Finds objects whose identity matters, such as ``MISSING = object()``.
-
-    NumPy's global generator is another example. Such an object is equal only to itself, holds only
-    scalars, and is a global of the user's, or of the module of a class in the pickle.
-    """
-
-    def __init__(self) -> None:
-        self._searched: set[str] = set()
-        self._namespaces: list[tuple[str, str, dict[str, Any]]] = []  # module, prefix, contents
-        self._ids: set[int] = set()  # the ids of all values in those namespaces
-        self._places = defaultdict[int, list[tuple[str, str]]](list)  # by id
-        self._indexed = 0  # so many of the namespaces are in ``_places``
-        for module in (SCRIPT, *sorted(_users_modules(len(sys.modules)))):
-            self._search(module)
-
-    def search_around(self, kind: type) -> None:
-        """Add a class and its module to the namespaces that are searched for sentinels."""
-        self._search(module_of(kind))
-        if "<locals>" not in kind.__qualname__:
-            self._add(module_of(kind), f"{kind.__qualname__}.", vars(kind))
-
-    def by_name(self, item: Any) -> tuple[Any, ...] | None:
-        """Return a ``__reduce__`` tuple that pickles a sentinel by its global name; else None.
-
-        A sentinel is an object whose identity matters, such as ``MISSING = object()``.
-        """
-        kind: Any = type(item)
-        if id(item) not in self._ids or kind.__eq__ is not object.__eq__:
-            return None
-        held = attributes(item)
-        if _SCALARS.issuperset(map(type, held.values())):
-            for module, name in self._places_of(item):
-                if _is_constant(item, module, name, held):
-                    return _sentinel, (module, name, kind.__qualname__, held)
-        return None
-
-    def place_of_made(self, kind: type) -> tuple[str, str] | None:
-        """Return the module and attribute path of a class that a global object created, or None.
-
-        A registry of units creates such classes. The library's own pickle would tie their instances
-        to another registry.
-        """
-        if native_base(kind) is not object or class_named(_full_name(kind)) is kind:
-            return None
-        for maker in vars(kind).values():
-            for module, name in self._places_of(maker):
-                is_made = attributes(maker).get(kind.__name__) is kind
-                if is_made and "." not in name:
-                    return module, f"{name}.{kind.__name__}"
-        return None
-
-    def _search(self, module: str) -> None:
-        if module not in self._searched:
-            self._searched.add(module)
-            known = _script() if module == SCRIPT else globals_in(sys.modules.get(module))
-            self._add(module, "", known)
-
-    def _add(self, module: str, prefix: str, known: Mapping[str, Any]) -> None:
-        contents = dict(known)
-        contents.pop("_", None)  # the last result at a prompt
-        self._namespaces.append((module, prefix, contents))
-        self._ids.update(map(id, contents.values()))
-
-    def _places_of(self, item: Any) -> list[tuple[str, str]]:
-        """Return each module and name that refers to an object.
-
-        Few pickles need that, and a large project has many globals, so they are indexed only now.
-        """
-        for module, prefix, contents in self._namespaces[self._indexed :]:
-            for name, value in contents.items():
-                self._places[id(value)].append((module, f"{prefix}{name}"))
-        self._indexed = len(self._namespaces)
-        return self._places[id(item)]
-
-
-def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
-    """Return whether a global is a constant, unlike a buffer that the function has filled."""
-    if module != SCRIPT and module not in _users_modules(len(sys.modules)):
-        return True
-    is_named_so = name.rpartition(".")[2].isupper()
-    kind: type = type(item)
-    return native_base(kind) is object and (is_named_so or not held)
-
-
-@lru_cache(1)
-def _users_modules(count: int) -> frozenset[str]:
-    """Return the names of the user's loaded modules, without the script.
-
-    Args:
-        count: The number of all loaded modules, so that the answer is cached until the next import.
-    """
-    loaded = sys.modules.copy().items()
-    found = (name for name, module in loaded if globals_in(module) and is_user_code(module))
-    return frozenset(found) - {SCRIPT, "__mp_main__"}
-
-
 # --- what stored pickles call ---------------------------------------------------------------------
+# Stored pickles refer to these functions by name, so they must be neither renamed nor moved.
 
 
 def _global(module: str, path: str) -> Any:
-    first, *rest = path.split(".")
-    found = _script()[first] if module == SCRIPT else getattr(import_module(module), first)
-    for name in rest:
-        found = getattr(found, name)
-    return found
+    """Look up a dotted path in a module, or in the script of the running cached function."""
+    name, *attribute_names = path.split(".")
+    if module == SCRIPT:
+        target = script_globals()[name]
+    else:
+        target = getattr(import_module(module), name)
+
+    for attribute in attribute_names:
+        target = getattr(target, attribute)
+    return target
 
 
 def _class(name: str, fields: list[str]) -> type:
+    """Look up the class ``module:qualname``, and check that it still has the same fields."""
     module, _, path = name.partition(":")
     kind = class_named(name)
-    if kind is None and module != SCRIPT:
+    if kind is None and module != SCRIPT:  # the module may not be imported yet
         kind = _global(module, path)
+
     if kind is None:
         raise LookupError(f"{name} is not defined here")
-    if _fields_of(kind) != fields:
+    if _field_names(kind) != fields:
         raise ValueError(f"{path} has changed since this was written")
     return kind
 
 
-def _sentinel(module: str, name: str, kind: str, held: dict[str, Any]) -> Any:
-    found = _global(module, name)
-    if type(found).__qualname__ != kind or repr(attributes(found)) != repr(held):
+def _sentinel(module: str, name: str, class_name: str, attrs: dict[str, Any]) -> Any:
+    """Look up a sentinel, and check that it still has the same class and attributes."""
+    sentinel = _global(module, name)
+    if type(sentinel).__qualname__ != class_name or repr(attributes(sentinel)) != repr(attrs):
         raise ValueError(f"{module}.{name} has changed since this was written")
-    return found
+    return sentinel
 
 
 def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
-    made = base.__new__(kind, *arguments)
+    """Create an instance of a class with the constructor of one of its bases."""
+    instance = base.__new__(kind, *arguments)
     if base.__init__ is not object.__init__:
-        base.__init__(made, *arguments)
-    return made
+        base.__init__(instance, *arguments)
+    return instance
 
 
-def _fill(made: Any, state: tuple[list[Any], list[Any], dict[str, Any]]) -> None:
-    items, pairs, held = state
-    kind: type = type(made)
+def _fill(instance: Any, state: tuple[list[Any], list[Any], dict[str, Any]]) -> None:
+    """Restore the items and attributes of a list or dict subclass, without calling its methods."""
+    list_items, dict_items, attrs = state
+    kind: type = type(instance)
     base: Any = native_base(kind)
-    for item in items:
-        base.append(made, item)
-    for key, item in pairs:
-        base.__setitem__(made, key, item)
-    set_attributes(made, held)
+    for item in list_items:
+        base.append(instance, item)
+    for key, item in dict_items:
+        base.__setitem__(instance, key, item)
+    set_attributes(instance, attrs)
 
 
-def _of_made_class(module: str, path: str, held: dict[str, Any]) -> Any:
-    return with_attributes(_global(module, path), held)
+def _of_made_class(module: str, path: str, attrs: dict[str, Any]) -> Any:
+    """Recreate an instance of a class that a global object has made, such as ``units.Quantity``."""
+    return with_attributes(_global(module, path), attrs)
 
 
 def _of_parts(kind: type, *parts: Any) -> Any:
-    if (shape := shapes.registered_shape(kind)) is None:
+    """Recreate an instance of a registered type from its parts."""
+    shape = shapes.registered_shape(kind)
+    if shape is None:
         raise LookupError(f"{kind.__qualname__} is not registered here")
     return shape.make(kind, *parts)

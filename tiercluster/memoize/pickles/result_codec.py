@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import islice
 from stat import S_ISDIR, S_ISREG
 from typing import Any, Final, NamedTuple
 
@@ -37,7 +37,7 @@ from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 
 from . import pickling
-from .credentials import credential_in
+from .credentials import find_credential
 
 # Buffers of a smaller mean size are quicker to join than to send one by one.
 MIN_UNJOINED_BYTES: Final = 2**16
@@ -51,7 +51,7 @@ _RETURN_DATA = (
     "which every reader of the cache would get. Return only the data, such as response.json(), "
     "without the request, session or client"
 )
-_READABLE = lazy_pattern(rf"[\w .{re.escape(SEPARATORS)}*+=@,~()-]{{3,}}")
+_PATH_CHARACTERS = lazy_pattern(rf"[\w .{re.escape(SEPARATORS)}*+=@,~()-]{{3,}}")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -60,10 +60,7 @@ class _NotStored(CannotWrite, Unlogged):
 
 
 class Draft(NamedTuple):
-    """An encoded result whose trace is not complete yet.
-
-    A trace is stored with a cached result, and lists the files and environment variables that were
-    read to compute it.
+    """An encoded result that still has to be signed together with the list of its inputs (trace).
 
     Attributes:
         buffers: Its encoded form.
@@ -91,11 +88,14 @@ def draft_of(values: ValueCodec, value: Any, encoded_key: bytes) -> Draft:
     """
     if isinstance(values, ResultCodec):
         return values.draft(value, encoded_key)
-    return _plain_draft(*values.encode(value, encoded_key))
+    data, flags = values.encode(value, encoded_key)
+    return _unsigned_draft(data, flags)
 
 
-def _plain_draft(data: bytes | Large, flags: int) -> Draft:
-    return Draft(data.buffers if isinstance(data, Large) else [data], (), lambda _: (data, flags))
+def _unsigned_draft(data: bytes | Large, flags: int) -> Draft:
+    """Return the draft of a result that is not a pickle, and so is stored just as it is."""
+    buffers = data.buffers if isinstance(data, Large) else [data]
+    return Draft(buffers, inputs=(), finish=lambda _trace: (data, flags))
 
 
 def api_for_results(api: Api, caveats: Caveats) -> Api:
@@ -104,12 +104,13 @@ def api_for_results(api: Api, caveats: Caveats) -> Api:
     It applies to the default serializer, and to pickle if there is a secret to sign with. Otherwise
     ``api`` is returned as it is.
     """
-    values = api.values
+    if not api.values.is_built_in:
+        return api
+
     secret = api.options.secret
-    name = values.name if values.is_built_in else ""
-    if name == "cbor":
+    if api.values.name == "cbor":
         return api.with_codec(ResultCodec(secret, caveats, is_guarded=True))
-    if name == "pickle" and secret is not None:
+    if api.values.name == "pickle" and secret is not None:
         return api.with_codec(ResultCodec(secret, caveats, is_guarded=False))
     return api
 
@@ -129,44 +130,51 @@ class ResultCodec(ValueCodec):
         self._secret = secret
         self._caveats = caveats
         self._is_guarded = is_guarded
-        self._failures = Recent[bytes, str](MAX_FAILURES)
+        self._failures = Recent[bytes, str | None](MAX_FAILURES)
 
     def draft(self, value: Any, encoded_key: bytes) -> Draft:
         """Serialize a result, as a pickle if necessary, which is signed in a later step.
 
         If the result cannot be stored, this warns the user and raises SerializationError.
         """
-        self.take_failure(encoded_key)
+        self.take_failure(encoded_key)  # a failure to read the previous result no longer matters
         try:
             if self._is_guarded:
-                return self._safe_or_pickled(value, encoded_key)
-            return self._pickled(value, encoded_key)
+                return self._draft_cbor_or_pickle(value, encoded_key)
+            return self._draft_pickle(value, encoded_key)
         except SerializationError as error:
-            why = abridged(_ADDRESS.sub("", str(error)))  # the same text at each call
-            self._caveats.add(Caveat("returns a result that is not cached: {}", why))
-            raise _NotStored(why) from error
+            # Without memory addresses, the text is the same at each call, and is shown only once.
+            reason = abridged(_ADDRESS.sub("", str(error)))
+            self._caveats.add(Caveat("returns a result that is not cached: {}", reason))
+            raise _NotStored(reason) from error
 
-    def _safe_or_pickled(self, value: Any, encoded_key: bytes) -> Draft:
-        has_late_class = _watch_for_late_classes()
+    def _draft_cbor_or_pickle(self, value: Any, encoded_key: bytes) -> Draft:
+        """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
+        can_pickle = self._secret is not None
+        late_imports = _LateImports()
         try:
-            encoded = self.encode(value)
+            data, flags = self.encode(value)
         except CannotWrite as error:
-            if self._secret is not None:
-                return self._pickled(value, encoded_key)
+            if can_pickle:
+                return self._draft_pickle(value, encoded_key)
             if isinstance(error.__cause__, WouldBeLost):
-                raise
-            why = str(error.__cause__).partition(";")[0]  # without the advice for `set`
-            raise CannotWrite(f"{why}; to store it as a signed pickle, {_SET_SECRET}") from error
-        if self._secret is not None and has_late_class():
-            with suppress(SerializationError):
-                return self._pickled(value, encoded_key)
-        return _plain_draft(*encoded)
+                raise  # a pickle would have the same problem, so do not suggest one
+            reason = str(error.__cause__).partition(";")[0]  # without the advice for `Client.set`
+            raise CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}") from error
 
-    def _pickled(self, value: Any, encoded_key: bytes) -> Draft:
-        secret = self._usable_secret()
+        # Decoding CBOR imports nothing. So if the result has a class from a library that only this
+        # call has imported, a new process can read it only as a pickle.
+        if can_pickle and late_imports.include_encoded_class():
+            with suppress(SerializationError):
+                return self._draft_pickle(value, encoded_key)
+        return _unsigned_draft(data, flags)
+
+    def _draft_pickle(self, value: Any, encoded_key: bytes) -> Draft:
+        """Pickle a result. Raise CannotWrite if that would lose data or expose a credential."""
+        secret = self._require_secret()
         try:
             dump = pickling.dump(value, is_guarded=self._is_guarded)
-            inputs = tuple(_inputs_of(dump))
+            inputs = (*_version_inputs(dump), *_output_file_inputs(dump))
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error
         except Exception as error:  # raised by the value's own classes
@@ -174,23 +182,29 @@ class ResultCodec(ValueCodec):
             raise CannotWrite(
                 f"this {type(value).__qualname__} cannot be pickled: {error}; return only its data"
             ) from error
-        if credential := credential_in(dump):
+
+        credential = find_credential(dump)
+        if credential is not None:
             raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
+
         pickled = Pickled(dump.stream, dump.arrays)
 
         def sign(trace: bytes) -> tuple[bytes | Large, int]:
             buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
             return self._assembled(buffers, SIGNED)
 
-        return Draft([dump.stream, *dump.arrays], inputs, sign)
+        return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
 
     def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
         """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
-        if len(buffers) * MIN_UNJOINED_BYTES <= sum(map(len, buffers)) <= self.max_entry_bytes:
+        total_bytes = sum(map(len, buffers))
+        are_buffers_large = total_bytes >= len(buffers) * MIN_UNJOINED_BYTES
+        if are_buffers_large and total_bytes <= self.max_entry_bytes:
             return Large(buffers, flags, may_be_entry=True), ENVELOPE
         return super()._assembled(buffers, flags)
 
-    def _usable_secret(self) -> Secret:
+    def _require_secret(self) -> Secret:
+        """Return the secret for signing pickles. Raise SerializationError if it is unavailable."""
         if self._secret is None:
             raise Unlogged(f"it is a signed pickle; {_SET_SECRET}")  # the call's caveat says so
         try:
@@ -203,81 +217,103 @@ class ResultCodec(ValueCodec):
         return _Traced(data, trace) if flags == SIGNED else data
 
     def decode(self, data: Any, flags: int, encoded_key: bytes = b"") -> Any:
+        """Decode a stored result. A pickle is loaded only after its signature has been verified."""
         try:
             if flags != SIGNED:
                 return super().decode(data, flags)
-            stored, trace = data if isinstance(data, _Traced) else (data, b"")
-            binding = Binding(encoded_key, trace)
-            return _loaded(signed.verified(stored, self._usable_secret(), binding))
+
+            # The signature covers the key, and the list of the result's inputs if there is one.
+            stored = data if isinstance(data, _Traced) else _Traced(data, trace=b"")
+            binding = Binding(encoded_key, stored.trace)
+            pickled = signed.verified(stored.data, self._require_secret(), binding)
+            return _unpickle(pickled)
         except SerializationError as error:
-            self._failures.put(encoded_key, str(error))
+            self._failures.put(encoded_key, str(error))  # to explain the miss that follows
             raise
 
-    def take_failure(self, encoded_key: bytes) -> str:
-        """Return and forget why this key's value could not be decoded; empty if it could."""
-        if why := self._failures.get(encoded_key):
-            self._failures.put(encoded_key, "")
-        return why or ""
+    def take_failure(self, encoded_key: bytes) -> str | None:
+        """Return and forget why this key's value could not be decoded; None if it could."""
+        reason = self._failures.get(encoded_key)
+        if reason is not None:
+            self._failures.put(encoded_key, None)
+        return reason
 
 
-def _loaded(pickled: Pickled) -> Any:
+class _LateImports:
+    """The modules that the running cached call has imported. Create this before encoding."""
+
+    def __init__(self) -> None:
+        self._scope = current_scope.get()
+        self._modules: set[str] = set()
+        if self._scope is not None and len(sys.modules) > self._scope.modules_before:
+            # `sys.modules` is in the order of the imports.
+            self._modules = set(islice(sys.modules.copy(), self._scope.modules_before, None))
+            self._scope.stored_classes.clear()  # the encoder adds to this
+
+    def include_encoded_class(self) -> bool:
+        """Return whether a library's class from one of these modules has been encoded since."""
+        if self._scope is None or not self._modules:
+            return False
+        return any(
+            module_of(kind) in self._modules and not is_user_code(kind)
+            for kind in self._scope.stored_classes
+        )
+
+
+def _unpickle(pickled: Pickled) -> Any:
+    """Load a verified pickle. Raise SerializationError if that fails for any reason."""
     try:
         return pickling.load(pickled.stream, pickled.arrays)
     except Exception as error:  # raised by the value's own classes, or by an import
         raise_wrapped_interrupt(error)
-        why = f"{type(error).__name__}: {error}"
+        reason = f"{type(error).__name__}: {error}"
         raise SerializationError(
-            f"its pickle cannot be loaded: {why}; check its classes"
+            f"its pickle cannot be loaded: {reason}; check its classes"
         ) from error
 
 
-def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:
-    """Yield what a pickled result depends on, so that a change makes the result a miss.
+def _version_inputs(dump: pickling.Dump) -> list[Input]:
+    """Return the versions of Python and of the libraries that a pickle depends on."""
+    # A native class may claim to be from a module that does not exist.
+    packages = sorted(package for package in dump.packages if package in sys.modules)
+    libraries = [package for package in packages if is_library(package)]
+    return [version_input(Kind.PICKLED, name) for name in (PYTHON, *libraries)]
 
-    These are the versions of Python and of the libraries in the pickle, and the files that the
-    pickle mentions and that have changed during the call.
+
+def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
+    """Yield the files that a pickle mentions and that have changed during the call.
+
+    The result is only valid together with these files, so a change to them must cause a miss.
     """
-    loaded = sorted(filter(sys.modules.__contains__, dump.packages))  # native classes invent some
-    for name in (PYTHON, *filter(is_library, loaded)):
-        yield version_input(Kind.PICKLED, name)
     scope = current_scope.get()
-    since = (scope.began_at if scope else time.time()) - CLOCK_LAG_S
-    names = filterfalse(is_remote, filter(may_name_file, _strings_in(dump.texts)))
-    for path in named_outputs(names, partial(_has_changed, since)):
-        # Hashing a file here would block an event loop.
+    call_started_at = scope.began_at if scope else time.time()
+    has_changed = partial(_has_changed_since, call_started_at - CLOCK_LAG_S)
+
+    texts = _strings_in(dump.texts)
+    local_names = (text for text in texts if may_name_file(text) and not is_remote(text))
+    for path in named_outputs(local_names, has_changed):
+        # A file is checked by its size and time, because hashing it here would block an event loop.
         kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
         yield DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
 
 
 def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:
-    """Yield a pickle's strings, also those in the state of native objects, such as a query plan."""
+    """Yield a pickle's strings, and the possible paths in its binary data, such as a query plan."""
     for text in texts:
         if isinstance(text, str):
             yield text
             continue
-        ends = {text[:MAX_SEARCHED_BYTES], text[-MAX_SEARCHED_BYTES:]}
-        for run in _READABLE().findall(b"\0".join(ends).decode(errors="replace")):
-            yield from (run, run[1:])  # the byte with its length may be a letter
+
+        head_and_tail = {text[:MAX_SEARCHED_BYTES], text[-MAX_SEARCHED_BYTES:]}
+        decoded = b"\0".join(head_and_tail).decode(errors="replace")
+        for candidate in _PATH_CHARACTERS().findall(decoded):
+            yield candidate
+            yield candidate[1:]  # the first character may be the byte that holds the length
 
 
-def _has_changed(since: float, path: str) -> bool:
+def _has_changed_since(timestamp: float, path: str) -> bool:
+    """Return whether a path is a file or directory that has changed since that time."""
     status = status_of(path)
-    if status is None or max(status.st_ctime, status.st_mtime) < since:
+    if status is None or max(status.st_ctime, status.st_mtime) < timestamp:
         return False
     return S_ISREG(status.st_mode) or S_ISDIR(status.st_mode)
-
-
-def _watch_for_late_classes() -> Callable[[], bool]:
-    """Return a function that tells whether a class of a newly imported library was serialized.
-
-    This concerns libraries that the cached call has imported while it ran. The default CBOR codec
-    imports nothing when it decodes, so a fresh process could not read such a result.
-    """
-    scope = current_scope.get()
-    if scope is None or len(sys.modules) <= scope.modules_before:
-        return lambda: False
-    scope.stored_classes.clear()
-    late = set(islice(sys.modules.copy(), scope.modules_before, None))
-    return lambda: any(
-        module_of(kind) in late and not is_user_code(kind) for kind in scope.stored_classes
-    )
