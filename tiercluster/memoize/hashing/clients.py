@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
 from functools import lru_cache
-from itertools import filterfalse, islice
+from itertools import islice
 from operator import is_
 from types import FunctionType, MethodType
 from typing import Any, Final
@@ -90,7 +90,7 @@ def may_be_client(kind: type) -> bool:
         return False
 
     # An HTTP library may have a method ``query`` without being a database driver.
-    non_http_bases = filterfalse(_is_from_http_library, library_bases)
+    non_http_bases = [base for base in library_bases if not _is_from_http_library(base)]
     is_database = any(name in vars(base) for base in non_http_bases for name in _DATABASE_METHODS)
     is_pure_python = native_base(kind) is object
     return is_pure_python and not is_database
@@ -127,11 +127,12 @@ def _is_component(value: Any, client_class: type) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _is_component_class(kind: type, client_class: type) -> bool:
+    is_from_http_library = _is_from_http_library(kind)
     if native_base(kind) is not object or is_user_code(kind) or issubclass(kind, Enum):
         return False
 
     client_packages = {package_of(base) for base in client_class.__mro__ if not is_standard(base)}
-    return _is_from_http_library(kind) or package_of(kind) in client_packages
+    return is_from_http_library or package_of(kind) in client_packages
 
 
 @lru_cache(MAX_CLASSES)

@@ -160,7 +160,9 @@ class InputAllowlist:
             return True
 
         library = name.partition("_")[0].lower()
-        return bool(library) and any(word.lower().endswith(library) for word in self._names.identifiers)
+        return bool(library) and any(
+            word.lower().endswith(library) for word in self._names.identifiers
+        )
 
     # --- files and directories ------------------------------------------------------------------
 
