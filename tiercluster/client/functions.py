@@ -42,7 +42,7 @@ from tiercluster.memoize.code.origins import (
     signature_of,
 )
 from tiercluster.memoize.keys.arguments import is_generator, require_class
-from tiercluster.memoize.reach.reach import Tracked, Tracking
+from tiercluster.memoize.reach.tracking import Tracked, Tracking
 from tiercluster.operations.steps import Compute
 from tiercluster.values.classes import SCRIPT, derives_from, module_of
 from tiercluster.values.keys import Key

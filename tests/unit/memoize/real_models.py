@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.memoize.reach.variables import Reading
+from tiercluster.memoize.reach.descriptions import VariableDescription
 
 
 class Kind(NamedTuple):
@@ -182,7 +182,7 @@ def keys_of(kind: Kind) -> list[list[str]]:
     keys = []
     for code in (kind.make, kind.use, *kind.changes):
         exec(code, known)  # noqa: S102
-        readers = Description(Labels(), {}), Reading(Labels(), {}, "", is_strict=False)
+        readers = Description(Labels(), {}), VariableDescription(Labels(), {}, "", is_strict=False)
         keys.append([reader.digest(known["model"]).hex() for reader in readers])
     return keys
 

@@ -22,7 +22,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.hashing import fingerprints
 from tiercluster.memoize.hashing.columns import BATCH_ROWS, MIN_ROWS
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.memoize.reach import variables
+from tiercluster.memoize.reach import descriptions
 from tiercluster.memoize.reach.reach import fingerprint
 
 from .programs import program
@@ -321,7 +321,7 @@ def test_a_seed_that_is_none_is_named(project: Project, caplog: Log) -> None:
 def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
 ) -> None:
-    monkeypatch.setattr(variables, "MAX_PARTLY_SEEN", 5)
+    monkeypatch.setattr(descriptions, "MAX_PARTLY_SEEN", 5)
     app = given(project, "kit.Precision(1)", body="return bool(given)")
     app.given.units = [app.kit.Plain(n) for n in range(size)]
     before = app.f.key_for()

@@ -11,6 +11,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.memoize.code import libraries
 from tiercluster.memoize.reach import imports, packages, reach, summaries
+from tiercluster.memoize.reach.variables import Global
 
 from .programs import program
 
@@ -151,9 +152,14 @@ def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
 ) -> None:
     read: list[str] = []
     content = libraries.read_or_empty
-    summary = summaries.Summary
+    summarize = summaries.summarize
     monkeypatch.setattr(packages, "read_or_empty", lambda path: read.append(path) or content(path))
-    monkeypatch.setattr(summaries, "Summary", lambda of: read.append(of.qualified) or summary(of))
+
+    def record_and_summarize(variable: Global) -> summaries.Summary:
+        read.append(variable.qualified_name)
+        return summarize(variable)
+
+    monkeypatch.setattr(summaries, "summarize", record_and_summarize)
     app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
     for n in (1, 2):
         assert app.f([app.big.Options, app.big.make(n), app.big.near]) == 202 + n
@@ -306,7 +312,7 @@ def test_beyond_the_total_limit_all_modules_count_by_their_files(
 
 
 def test_code_without_a_package_does_not_restart_a_walk_beyond_the_total_limit() -> None:
-    budget = packages.Budget(frozenset(), "", packages.MAX_TOTAL_WORK)
+    budget = packages.Budget(frozenset(), root_package=None, earlier_work=packages.MAX_TOTAL_WORK)
     budget.spend("not_importable", 1)
     assert budget.total == packages.MAX_TOTAL_WORK + 1
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach.choices import MAX_CHOICES, MAX_SHARED_CELLS
-from tiercluster.memoize.reach.variables import Reading
+from tiercluster.memoize.reach.descriptions import VariableDescription
+from tiercluster.memoize.reach.indexed_variables import MAX_REMEMBERED_PARTS, MAX_SHARED_CELLS
 
 Log = pytest.LogCaptureFixture
 HEAD = """
@@ -174,14 +174,14 @@ def test_what_calls_share_is_read_once(
     above = f"{RECORD}H = [0, 1, 2]\nV = [0] * {MAX_SHARED_CELLS + 1}\nG = {value}"
     app = project.load(f"{HEAD}{above}\n@cache.cached\ndef f(k, j='en'): return {read}")
     sizes = []
-    fingerprint = Reading.fingerprint
+    fingerprint = VariableDescription.fingerprint
 
-    def counted(reading: Reading, value: Any) -> Any:
+    def counted(reading: VariableDescription, value: Any) -> Any:
         found = fingerprint(reading, value)
         sizes.append(max(reading.guards.position()))
         return found
 
-    monkeypatch.setattr(Reading, "fingerprint", counted)
+    monkeypatch.setattr(VariableDescription, "fingerprint", counted)
     for key in app.H:
         app.f.key_for(key)
     assert len([size for size in sizes if size > MAX_SHARED_CELLS]) == 1
@@ -363,12 +363,12 @@ def test_an_array_in_a_deleted_container_is_freed_at_once(project: Project, read
 @pytest.mark.slow
 def test_only_the_latest_keys_are_remembered(project: Project) -> None:
     app = project.load(program("import uuid\nG = {}", "return G.get(k)"))
-    keys = [app.uuid.UUID(int=number) for number in range(MAX_CHOICES + 5)]
+    keys = [app.uuid.UUID(int=number) for number in range(MAX_REMEMBERED_PARTS + 5)]
     alive = weakref.WeakSet(keys)
     while keys:
         app.f.key_for(keys.pop())
     gc.collect()
-    assert len(alive) == MAX_CHOICES
+    assert len(alive) == MAX_REMEMBERED_PARTS
 
 
 # --- generated programs -------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from types import FrameType, MethodType, ModuleType
 from typing import Any
 
 from tiercluster.memoize.code.origins import is_user_code
-from tiercluster.memoize.reach.reach import Tracked
+from tiercluster.memoize.reach.tracking import Tracked
 
 
 def is_patching(caller: FrameType) -> bool:

@@ -35,7 +35,9 @@ from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
 from tiercluster.memoize.inputs.watching import is_watched, record_files
 from tiercluster.memoize.keys.arguments import checked_names, is_generator
-from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.default_keys import DefaultKeys
+from tiercluster.memoize.keys.errors import ChangedArgument, NoKey
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import Metadata
@@ -187,7 +189,7 @@ class BatchedCalls(CachedCalls):
     def _reject_options_on_items(self) -> None:
         """Raise ValueError if ``ignore=`` or ``depends_on=`` names an argument that is per item."""
         items_name = self._parameters.items_name
-        dependencies = self.tracking.outside
+        dependencies = self.tracking.depends_on
         used_by_depends_on = dependencies.arguments if dependencies else set()
 
         per_item_names = (items_name, *self._batching.split)
@@ -505,11 +507,11 @@ class BatchedCalls(CachedCalls):
 
         A user who repeats a prompt for such a function wants several samples.
         """
-        functions = (function for reach in call.reaches for function in reach.functions)
+        functions = (function for reach in call.reaches for function in reach.definitions.functions)
         used_names = {name for function in functions for name in _global_names(function)}
 
         for source in sorted(_RANDOM_SOURCES & used_names):
-            if not self.tracking.leaves_out(source):
+            if not self.tracking.is_untracked(source):
                 caveat = Caveat(
                     "gives equal items one result, although it uses {}",
                     subject=source,

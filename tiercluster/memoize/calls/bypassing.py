@@ -23,7 +23,8 @@ from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.inputs.watching import is_watched
-from tiercluster.memoize.keys.default_keys import CODE, FILES, Call, DefaultKeys
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.default_keys import CODE, FILES, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.steps import Procedure, with_one_timeout
 from tiercluster.values.keys import Key

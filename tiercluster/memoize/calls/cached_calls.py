@@ -50,11 +50,13 @@ from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
-from tiercluster.memoize.keys.default_keys import Call, ImportedLate, NoKey, tracking_of
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.errors import ImportedLate, NoKey
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
+from tiercluster.memoize.keys.key_settings import tracking_of
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
-from tiercluster.memoize.reach.reach import Tracking
+from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp, GetOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted, with_one_timeout
 from tiercluster.values.keys import Key
@@ -663,7 +665,7 @@ class CachedCalls:
 
         # A key with files or pending imports can change during a run. So an older run may still be
         # computing under another key, and then store under ours. Deleting its key prevents that.
-        can_key_change = bool(call.group and (call.looks_outside or call.awaited_modules))
+        can_key_change = bool(call.group and (call.has_external_inputs or call.awaited_modules))
         if delete_other_versions or can_key_change:
             yield from self._delete_all_versions(call.group, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
@@ -969,7 +971,7 @@ class CallLoader:
         another key.
         """
         old_call = self.call
-        can_key_change = old_call.looks_outside or old_call.awaited_modules
+        can_key_change = old_call.has_external_inputs or old_call.awaited_modules
         if not can_key_change:
             return False
 

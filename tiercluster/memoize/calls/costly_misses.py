@@ -12,7 +12,9 @@ from typing import Final
 
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.caveats import Caveat, Caveats
-from tiercluster.memoize.keys.default_keys import VERSION_LABEL, Call, listed
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.errors import listed
+from tiercluster.memoize.keys.key_settings import VERSION_LABEL
 from tiercluster.operations.steps import Procedure, with_one_timeout
 
 from .explanations import Explainer

@@ -17,7 +17,8 @@ from tiercluster.memoize.catalog.records import Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpack_trace
-from tiercluster.memoize.keys.default_keys import Call, listed
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import ResultCodec

@@ -52,11 +52,15 @@ from tiercluster.memoize.inputs.earlier_runs import InputsByCaller, add_bounded
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.watching import Caller, Watch, watches_of_file
-from tiercluster.memoize.keys.default_keys import Call, DefaultKeys
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.call_strings import collect_call_strings
+from tiercluster.memoize.keys.default_keys import DefaultKeys
+from tiercluster.memoize.keys.stale_memos import note_empty_memos
 from tiercluster.memoize.reach.imports import module_and_path
-from tiercluster.memoize.reach.packages import package_with
+from tiercluster.memoize.reach.packages import user_package_of
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.symbols import Symbol
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT, attributes, module_of
 
@@ -244,7 +248,7 @@ class PluginInputs:
         if not (plugins or call.computed_imports):
             return call
 
-        strings = self._keys.names_of(call, items)
+        strings = collect_call_strings(self._keys.settings.function, call, items)
         if not (call.computed_imports or _may_bring_new_code(plugins, strings)):
             # The script is left out, since it holds the whole program and is edited most often.
             self._record_source_files(_paths_of(plugins) - _script_files())
@@ -261,7 +265,7 @@ class PluginInputs:
         if not _plugins_of_earlier_runs.is_empty:
             for reach in call.reaches:
                 plugins |= _plugins_of_earlier_runs.recall(
-                    reach.functions, reach.words | reach.spoken
+                    reach.definitions.functions, reach.names.read | reach.names.identifiers
                 )
         return plugins
 
@@ -297,7 +301,7 @@ class PluginInputs:
                 for plugin in plugins
                 if isinstance(plugin, Definition) and plugin.module == SCRIPT
             ]
-            self.caveats += self._keys.unreached(call, in_notebook)
+            self.caveats += self._keys.code.warn_of_code_outside_key(call, in_notebook)
 
     def _record_source_files(self, paths: set[str]) -> None:
         _check_not_edited_since_import(paths)
@@ -321,12 +325,15 @@ class PluginInputs:
         words = {*strings.identifiers, *re.split(r"\W", " ".join(strings.all_strings))}
 
         whole_modules = self._analyze(plugins, namespaces, words, with_source=True)
-        if any(script_of(function) for function in whole_modules.functions):
+        if any(script_of(function) for function in whole_modules.definitions.functions):
             self._record_source_files(_script_files())  # A plugin calls back into the script.
-        self.caveats += self._keys.unanswered(self._record_globals(call, whole_modules))
+        self.caveats += self._keys.settings.filter_warnings(
+            self._record_globals(call, whole_modules)
+        )
 
         mentioned_code = self._analyze(requested or plugins, namespaces, words, with_source=False)
-        self._keys.note_empty(mentioned_code.memo_options.keys() - self._helpers_filled_before)
+        helpers = mentioned_code.definitions.memoized_helpers.keys()
+        note_empty_memos(helpers - self._helpers_filled_before)
 
         extended_call = copy(call)
         extended_call.reaches = [*call.reaches, mentioned_code]
@@ -367,7 +374,7 @@ class PluginInputs:
         def build_functions() -> list[FunctionType | None]:
             return [entry.to_function(namespaces[entry.plugin]) for entry in entry_points]
 
-        return self._keys.reach_of_extra_code(tuple(entry_points), build_functions)
+        return self._keys.code.reach_of_extra_code(tuple(entry_points), build_functions)
 
     def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[Caveat]:
         """Record the hashes of the globals that plugins read, and yield warnings for the others.
@@ -375,18 +382,18 @@ class PluginInputs:
         The globals are hashed after the run. That says nothing about the earlier value of a global
         that the run may have changed, so such a global causes a warning unless it is in the key.
         """
-        yield from plugin_code.warnings
+        yield from plugin_code.warnings.general
 
         all_code = [*call.reaches, plugin_code]
         for found in _globals_read_by(plugin_code):
-            may_have_changed = any(found.name in reach.altered for reach in all_code)
-            is_in_key = any(found.label in reach.symbols for reach in call.reaches)
+            may_have_changed = any(found.name in reach.writes.altered_globals for reach in all_code)
+            is_in_key = any(found.symbol in reach.symbols for reach in call.reaches)
             if not may_have_changed:
-                digest = self._keys.hash_global(found.qualified_name)
+                digest = self._keys.code.hash_global(found.qualified_name)
                 self._watch.globals[found.qualified_name] = [digest]
             elif not is_in_key:
                 remedy = "List its inputs in depends_on="
-                yield Caveat(UNNOTICED, f"the {found.label}", remedy, found.qualified_name)
+                yield Caveat(UNNOTICED, f"the {found.symbol}", remedy, found.qualified_name)
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
@@ -449,7 +456,7 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if not path:
             continue
 
-        package = package_with(module)
+        package = user_package_of(module)
         if not package or package == SCRIPT or call.has_source_of(package):
             namespaces.pop(ModuleFile(path), None)
         else:
@@ -473,7 +480,7 @@ def _find_filled_helpers() -> set[Any]:
     """Return the functions under `functools.cache` in the user's modules that hold any result."""
     helpers = set()
     for module in sys.modules.copy().values():
-        if package_with(module):
+        if user_package_of(module):
             for value in list(globals_in(module).values()):
                 helper: Any = value
                 if type(value) is LRU_CACHE_WRAPPER and helper.cache_info().currsize:
@@ -485,12 +492,12 @@ class _Global(NamedTuple):
     """A global or class attribute that a plugin reads.
 
     Attributes:
-        label: Its name in messages, such as "global config.RATE".
+        symbol: Its name in messages, such as "global config.RATE".
         qualified_name: The name by which a hit looks it up, such as ``config.RATE``.
         name: Its name within its module or class, such as ``RATE``.
     """
 
-    label: str
+    symbol: Symbol
     qualified_name: str
     name: str
 
@@ -498,16 +505,16 @@ class _Global(NamedTuple):
 def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
     """Yield the globals and class attributes that plugins read, and that a hit can look up."""
     class_names: dict[object, str] = {
-        id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.kinds
+        id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.definitions.classes
     }
 
-    for label, variable in plugin_code.variables.items():
-        owner, name = variable.place
+    for symbol, variable in plugin_code.variables.items():
+        owner, name = variable.id
         if not name or variable.summary:
             continue  # It is not a variable, or its whole package is covered by its source files.
 
         is_in_class = owner in class_names
-        qualified_name = f"{class_names[owner]}.{name}" if is_in_class else label.partition(" ")[2]
+        qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name
         module, attribute_names = module_and_path(qualified_name)
 
         # At a hit, a module that a run has loaded is missing, so only its source can be checked.
@@ -519,7 +526,7 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
         value = static_attribute(module, attribute_names)
         is_method = is_in_class and hasattr(type(value), "__get__")
         if not is_method:
-            yield _Global(label, qualified_name, name)
+            yield _Global(symbol, qualified_name, name)
 
 
 # --- presenting a plugin to the analysis of functions ---------------------------------------------
@@ -668,6 +675,6 @@ def _identity_of_load(namespace: Namespace) -> object:
 
     # A script has no spec, but IPython's ``%run`` replaces its functions and classes.
     for value in list(namespace.values()):
-        if package_with(value) == SCRIPT:
+        if user_package_of(value) == SCRIPT:
             return value
     return None

@@ -16,7 +16,7 @@ from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.hashing.secrets import reveals_secret
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
-from tiercluster.memoize.keys.default_keys import Call
+from tiercluster.memoize.keys.call import Call
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import decode_text, encode_key
 from tiercluster.values.shapes import LIBRARIES

@@ -22,7 +22,8 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.inputs.traces import contains_path, double_inputs, unpack_trace
-from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.errors import ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of

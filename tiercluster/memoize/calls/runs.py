@@ -37,10 +37,15 @@ from tiercluster.memoize.inputs.traces import (
 )
 from tiercluster.memoize.inputs.watching import Caller, Watch
 from tiercluster.memoize.inputs.workers import WorkerDetector
-from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
+from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.call_strings import collect_call_strings
+from tiercluster.memoize.keys.default_keys import DefaultKeys
+from tiercluster.memoize.keys.errors import ImportedLate, listed
+from tiercluster.memoize.keys.external_inputs import check_external_inputs
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.memoize.reach.draws import may_run
-from tiercluster.memoize.reach.reach import OWN_CHANGE
+from tiercluster.memoize.keys.stale_memos import check_memos
+from tiercluster.memoize.reach.messages import OWN_CHANGE
+from tiercluster.memoize.reach.random_draws import may_run
 from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICEABLE_CHECK_S
@@ -153,12 +158,12 @@ class DefaultKeyRun:
         self._scheme = scheme
         self._call = call
         self._workers = WorkerDetector()
-        self._caveats = list(scheme.check_memos(call, guessed={}, seen={}))
+        self._caveats = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.awaited_modules else None
 
-        self._exclusions = _Exclusions(scheme.input_checker, scheme.paths_left_out(call))
+        self._exclusions = _Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
         self._plugins = PluginInputs(scheme, call, self._watch)
         for path in call.paths:
@@ -167,7 +172,7 @@ class DefaultKeyRun:
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
-        with receiving_cookies(self._scheme.scope.function):
+        with receiving_cookies(self._scheme.settings.scope.function):
             if not self._call.is_watched:
                 return (yield step)
             return (yield from patches.running(self._watch, step))
@@ -186,10 +191,13 @@ class DefaultKeyRun:
         if self._call.check_s > NOTICEABLE_CHECK_S:
             yield from yield_to_event_loop()
 
-        self._scheme.check_arguments(self._call)
-        call_after = yield from complete_key(self._keys, self._scheme.after(self._call))
+        self._scheme.arguments.check_unchanged(self._call)
+        self._scheme.code.check_unchanged(self._call)
+        call_after = yield from complete_key(
+            self._keys, self._scheme.external.reevaluate(self._call)
+        )
         if call_after is not self._call:  # Its files were read again.
-            self._scheme.check_files(self._call, call_after, self._watch)
+            check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(call_after)
         return call_after
@@ -201,11 +209,13 @@ class DefaultKeyRun:
         worker process imports it.
         """
         for reach in call.reaches:
-            attempted = reach.unimported & self._watch.imports
+            attempted = reach.imports.modules & self._watch.imports
             if attempted:
                 _check_all_loaded(attempted, problem="it has failed to import")
             elif self._watch.has_workers:
-                _check_all_loaded(reach.delegated, problem="a worker may have imported")
+                _check_all_loaded(
+                    reach.imports.possibly_in_workers, problem="a worker may have imported"
+                )
 
     def record_imports(
         self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
@@ -228,12 +238,14 @@ class DefaultKeyRun:
         if self._modules_before is None:
             raise error
 
-        extended_call = self._scheme.after_imports(self._call, error, self._modules_before)
+        extended_call = self._scheme.rederive_after_imports(self._call, error, self._modules_before)
         extended_call = yield from complete_key(self._keys, extended_call)
 
         # The files are checked last, so that a change while the new key was derived is also found.
-        call_after = yield from complete_key(self._keys, self._scheme.probed_again(self._call))
-        self._scheme.check_files(self._call, call_after, self._watch)
+        call_after = yield from complete_key(
+            self._keys, self._scheme.external.reevaluate(self._call)
+        )
+        check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(extended_call)
         return extended_call
@@ -251,7 +263,7 @@ class DefaultKeyRun:
             inputs = yield from self._collect_inputs(call, checker, result, items)
         else:
             inputs = _RunInputs(per_result=[()] * _count_results(items), secrets={})
-            self._caveats += self._scheme.check_memos(call, guessed={}, seen={})
+            self._caveats += check_memos(self._scheme.settings, call, guessed={}, seen={})
         self._keys.caveats.add(*self._caveats)
 
         # Library versions and secrets are stored, too. A change of those causes only a warning.
@@ -277,14 +289,16 @@ class DefaultKeyRun:
 
         # Native code opens files unseen, so any string that the function had may name an input.
         extra_values = (*items, *self._environment_values())
-        strings = self._scheme.names_of(call_with_plugins, extra_values)
+        strings = collect_call_strings(
+            self._scheme.settings.function, call_with_plugins, extra_values
+        )
 
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         per_result = yield FileWork(partial(recording.collect_inputs, result, items))
 
         states = recording.states()
-        self._caveats += self._scheme.check_memos(
-            call_with_plugins, guessed=states.guessed, seen=states.seen
+        self._caveats += check_memos(
+            self._scheme.settings, call_with_plugins, guessed=states.guessed, seen=states.seen
         )
         self._caveats += recording.caveats
         return _RunInputs(per_result, recording.secrets())
@@ -298,7 +312,9 @@ class DefaultKeyRun:
             return
 
         for reach in call.reaches:
-            for name in SERVICE_VARIABLES.recall(reach.functions, reach.words | reach.spoken):
+            for name in SERVICE_VARIABLES.recall(
+                reach.definitions.functions, reach.names.read | reach.names.identifiers
+            ):
                 self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
     def _environment_values(self) -> Iterator[str]:
@@ -313,16 +329,16 @@ class DefaultKeyRun:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
         # The function changed a global that it also reads.
         for reach in call.reaches_after or call.own_reaches:
-            for caveat in reach.warnings:
+            for caveat in reach.warnings.general:
                 if caveat.what == OWN_CHANGE:
                     yield caveat
 
         # It imports modules by computed names, and we could not see which ones.
         if self._watch.has_workers or not self._call.is_watched:
-            yield from self._scheme.unanswered(call.computed_imports)
+            yield from self._scheme.settings.filter_warnings(call.computed_imports)
 
         # It unpickled objects of classes whose code is not in the key.
-        yield from self._scheme.unreached(call, self._watch.unpickled)
+        yield from self._scheme.code.warn_of_code_outside_key(call, self._watch.unpickled)
 
         # It draws random numbers without a seed.
         for generator in _find_unseeded_generators(call):
@@ -395,17 +411,19 @@ def _check_all_loaded(modules: set[str], problem: str) -> None:
 
 def _find_unseeded_generators(call: Call) -> list[str]:
     """Return the global random generators that a call's code draws from, and does not seed."""
-    draws = [draw for reach in call.reaches for draw in reach.draws.drawn]
+    draws = [draw for reach in call.reaches for draw in reach.random_use.draws]
     if not draws:
         return []
 
     # The key covers all methods of a class, but those that are never mentioned are not called.
-    mentioned_names = {name for reach in call.reaches for name in reach.mentioned}
+    mentioned_names = {name for reach in call.reaches for name in reach.names.possible_attributes}
     cached_function = call.reaches[0].origin.root
     mentioned_names.add(getattr(cached_function, "__name__", ""))
 
     used = {generator for generator, code in draws if may_run(code, mentioned_names)}
-    seeded = {generator for reach in call.reaches for generator in reach.draws.seeded}
+    seeded = {
+        generator for reach in call.reaches for generator in reach.random_use.seeded_generators
+    }
     return sorted(used - seeded)
 
 

@@ -21,7 +21,7 @@ from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
 from tiercluster.memoize.inputs.traces import Trace, unpack_trace
-from tiercluster.memoize.keys.default_keys import Call
+from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, PeekOp
 from tiercluster.operations.parts import read_manifest

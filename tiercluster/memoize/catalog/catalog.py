@@ -27,6 +27,7 @@ from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.memoize.symbols import Symbol
 from tiercluster.operations.operations import (
     Attachment,
     DeleteOp,
@@ -578,7 +579,7 @@ def serialize_entry(entry: Record | Symbols | Imports | Uncached) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
-def shorten_digests(digests: Mapping[str, bytes]) -> Digests:
+def shorten_digests(digests: Mapping[str, bytes] | Mapping[Symbol, bytes]) -> Digests:
     """Truncate labels and hashes for storage. Four bytes of a hash suffice to show a change."""
     return tuple(
         (escape_unprintable(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])

@@ -1,7 +1,15 @@
 """The key of a call.
 
 function_keys     the key and the tags, for each kind of the ``key`` option
-default_keys      the key that covers arguments, code, variables and files
+default_keys      assembles the key that covers arguments, code, variables and files
+argument_hashes   that key's hashes of the arguments
+code_hashes       its hashes of code and variables
+external_inputs   its hashes of files, and of what ``depends_on`` lists
+key_settings      the options that these share
+call              one call, with everything that its key is made of
+errors            why a call has no key, or why its result is not stored
+call_strings      the strings in a call that may name files
+stale_memos       warnings about outdated values that the program keeps in memory
 templates         the keys and tags that are written like "user:{id}"
 arguments         the arguments by parameter, without the ignored ones
 trust             signs and checks the inputs that are recorded with a result

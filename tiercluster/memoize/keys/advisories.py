@@ -33,7 +33,7 @@ from tiercluster.memoize.inputs.traces import (
 )
 from tiercluster.memoize.inputs.watching import is_watched, record_advisories
 
-from .default_keys import Call
+from .call import Call
 
 MAX_REMEMBERED: Final = 64  # the most sets of advisories that are remembered for one function
 PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million goes unnoticed

@@ -23,7 +23,7 @@ from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, InputChecker
-from tiercluster.memoize.reach.reach import Tracking
+from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
@@ -31,7 +31,10 @@ from tiercluster.values.keys import Key, decode_text, encode_key, own_tag_of
 from tiercluster.values.serialization import checked_tags
 
 from .advisories import Advisories
-from .default_keys import VERSION_LABEL, Call, DefaultKeys, NoKey
+from .call import Call
+from .default_keys import DefaultKeys
+from .errors import NoKey
+from .key_settings import VERSION_LABEL, KeySettings
 from .templates import KeyTemplate, TemplateBinder
 
 KeyMaker = str | Callable[..., Key] | None
@@ -102,16 +105,16 @@ class FunctionKeys:
         self.pattern: KeyPattern | None = None
         self.own_tag: str | None = None
         if key is None:
-            self.scheme = DefaultKeys(
-                function,
+            settings = KeySettings(
+                function=function,
                 name=self.name,
                 prefix=self.prefix,
                 tracking=tracking,
-                options=option_digests,
+                option_digests=option_digests,
                 caveats=self.caveats,
                 checkout=home.checkout,
-                watch=watch,
             )
+            self.scheme = DefaultKeys(settings, watch=watch)
         else:
             self._use_custom_keys(key, version)
 

@@ -37,7 +37,8 @@ from tiercluster.values.result_keys import parse_default_key, without_variant
 from tiercluster.values.signed import VARIABLE
 
 from .advisories import MAX_REMEMBERED
-from .default_keys import Call, DefaultKeys
+from .call import Call
+from .default_keys import DefaultKeys
 from .function_keys import FunctionKeys
 from .unsigned_traces import InputAllowlist
 

@@ -27,7 +27,9 @@ from tiercluster.memoize.inputs.traces import (
 )
 from tiercluster.platforms.paths import is_remote, os_path
 
-from .default_keys import Call, DefaultKeys
+from .call import Call
+from .call_strings import collect_call_strings
+from .default_keys import DefaultKeys
 
 MAX_STATES: Final = 3  # accepted states of one input: as it was, absent, and empty
 MAX_DEPTH: Final = 8  # directory levels in a glob pattern, which may be an untrusted argument
@@ -55,13 +57,15 @@ class InputAllowlist:
     def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         self._input_checker = scheme.input_checker_for(call)
         self._inputs = inputs
-        self._names = scheme.names_of(call, ())
+        self._names = collect_call_strings(scheme.settings.function, call, ())
         self._allowed_variables = self._find_allowed_variables()
 
         # The value of an allowed variable, such as DATA_DIR, may name further files.
         settings = [name for name in self._allowed_variables if environment.may_be_setting(name)]
         if settings:
-            self._names = scheme.names_of(call, [os.getenv(name) for name in settings])
+            self._names = collect_call_strings(
+                scheme.settings.function, call, [os.getenv(name) for name in settings]
+            )
 
         # A file's name may be one word of a string, as in the command "sort data/a.txt".
         self._call_strings = self._names.possible_names()

@@ -38,7 +38,7 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_standard, reducer_of
-from tiercluster.memoize.reach.variables import Rereading
+from tiercluster.memoize.reach.descriptions import UnguardedDescription
 from tiercluster.values import shapes
 from tiercluster.values.allowed import code_of
 from tiercluster.values.classes import (
@@ -164,7 +164,9 @@ def _hash_attribute(item: Any, name: str) -> bytes | None:
     attrs = attributes(item)
     if name not in attrs:
         return None
-    return Rereading(Labels(), hash_by={}, checkout="", is_strict=False).digest(attrs[name])
+    return UnguardedDescription(Labels(), hash_by={}, checkout="", is_strict=False).digest(
+        attrs[name]
+    )
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:

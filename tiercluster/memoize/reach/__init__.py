@@ -1,17 +1,32 @@
-"""The user's code and variables that a function can get to by name.
+"""Finds and hashes the user's code and variables that a function refers to: its *reach*.
 
-reach         the walk from a function to all of them; start here
-variables     the fingerprint of one variable, and the test of whether it still holds
-declarations  `constant`, which spares a value that test
-uses          whether code reads a variable or changes it
-tallies       methods that only do bookkeeping, such as those of a rate limiter
-loads         variables that are loaded on first use
-draws         draws from the global random generators
-selections    what ``settings.model`` or ``rates[0]`` reads of a variable
-choices       the same for ``documents[number]``, where an argument is the key
-members       which members of a class are part of the key
-texts         the globals that queries and formulas name
-imports       imports inside functions
-packages      packages that are too large to follow
-summaries     what the variables of those packages hold
+The result, and how it is found:
+
+reach              `Reach` and `reach_of`; start here
+findings           the parts of a `Reach`
+tracking           the decorator's options that decide what a reach includes
+walk/              the search from a function to everything that it refers to
+own_changes        variables that a cached function changes itself
+messages           the warnings about things that a reach cannot include
+
+Values:
+
+variables          access to globals and closure variables
+descriptions       the hash of one variable's value
+guards             quick checks that a value has not changed since it was hashed
+declarations       `constant`, which exempts a value from those checks
+selections         the part of a variable that ``settings.model`` or ``rates[0]`` reads
+indexed_variables  the same for ``documents[number]``, where the key is an argument
+
+Code:
+
+uses               whether code reads a variable or changes it
+members            which members of a class are part of the key
+trackers           methods that only do bookkeeping, such as those of a rate limiter
+loads              variables that are loaded on first use
+random_draws       draws from the global random generators
+string_references  the globals that SQL queries and formulas refer to
+imports            imports inside functions
+packages           packages that are too large to analyze function by function
+summaries          cheap hashes of the variables in those packages
 """

@@ -1,4 +1,4 @@
-"""`constant`, which hashes a value once for all cached functions."""
+"""`constant`, with which users declare that a value need not be hashed again at each call."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiercluster.memoize.hashing.constants import Constant, declare, forget, rel
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.references import variables_in
 
-from .variables import Rereading
+from .descriptions import UnguardedDescription
 
 T = TypeVar("T")
 
@@ -40,37 +40,41 @@ def constant(value: T) -> T:
     release_unused()
     if type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS:
         return value  # it is quick to hash, and Python may share it with unrelated code
-    checkout = checkout_with(sys._getframe(1).f_globals)
+
+    caller_globals = sys._getframe(1).f_globals
+    checkout = checkout_with(caller_globals)
     try:
         declare(value, _Declaration(checkout).to_constant(value))
     except TypeError as error:
-        forget(id(value))
+        forget(id(value))  # an earlier declaration no longer describes the value
         caveats = Caveats("tiercluster.constant", constant)
         caveats.add(Caveat(_NO_EFFECT, f"{type(value).__name__} ({error})", _REMEDY))
         caveats.log()
     return value
 
 
-class _Declaration(Rereading):
+class _Declaration(UnguardedDescription):
     """Hashes all of a value as it is now, including the parts that were declared before."""
 
     trusts_constants = False
 
     def __init__(self, checkout: str) -> None:
-        super().__init__(Labels(), {}, checkout, is_strict=True)
-        self._kinds = set[type]()
-        self._variables = set[str]()
+        super().__init__(Labels(), hash_by={}, checkout=checkout, is_strict=True)
+        self._classes = set[type]()
+        self._environment_variables = set[str]()
 
     def to_constant(self, value: object) -> Constant:
+        """Hash a value, and return the hash with everything else that keys need from the value."""
         digest = self.digest(value)
+        definitions = [
+            (symbol.without_number(), ref(definition))
+            for symbol, definition in self.definitions.items()
+        ]
         return Constant(
             digest=digest,
-            definitions=[
-                (label.without_number(), ref(definition))
-                for label, definition in self.definitions.items()
-            ],
-            kinds=WeakSet(self._kinds),
-            variables=sorted(self._variables),
+            definitions=definitions,
+            kinds=WeakSet(self._classes),
+            variables=sorted(self._environment_variables),
             paths=self.paths,
             secrets=self.secrets,
             modules=self.modules,
@@ -79,12 +83,12 @@ class _Declaration(Rereading):
         )
 
     def _describe_by_type(self, value: Any, levels: int) -> Any:
-        self._kinds.add(type(value))
+        self._classes.add(type(value))
         return super()._describe_by_type(value, levels)
 
     def _note_group(self, group: list[Any]) -> None:
-        self._kinds.add(type(group[0]))
+        self._classes.add(type(group[0]))
 
     def _note_references(self, texts: Sequence[str]) -> None:
         super()._note_references(texts)
-        self._variables.update(name for text in texts for name, _ in variables_in(text))
+        self._environment_variables.update(name for text in texts for name, _ in variables_in(text))

@@ -40,7 +40,7 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.values.classes import SCRIPT
 
-from .packages import package_with
+from .packages import user_package_of
 from .variables import closure_of
 
 MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
@@ -118,7 +118,7 @@ def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
     ids_in_script = {id(value) for value in script_globals.values()}
 
     for _, module in sorted(sys.modules.copy().items()):
-        package = package_with(module)
+        package = user_package_of(module)
         if not package or package == SCRIPT:
             continue
 

@@ -1,4 +1,4 @@
-"""Which members of a user's class count in a `reach`, and what counts of each."""
+"""Decides which members of a user's class are part of a cache key, and what to hash for each."""
 
 from __future__ import annotations
 
@@ -12,120 +12,175 @@ from types import DynamicClassAttribute, FunctionType, GetSetDescriptorType, Mem
 from typing import Any
 
 from tiercluster.memoize.code.origins import innermost, is_user_code, module_name
+from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.hashing.type_hints import type_structure
 from tiercluster.values.classes import attributes, package_of
+from tiercluster.values.shapes import library_name
 
-# What Python derives from the other members of a class, and what tells nothing of its behavior.
-_CLASS_NOTES = frozenset(
+# Members that Python derives from the others, or that say nothing about the class's behavior.
+_CLASS_METADATA = frozenset(
     (
-        *("__module__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
-        *("__annotate__", "__annotate_func__", "__tiercluster_class__", "__slots__", "_abc_impl"),
-        *("__qualname__", "__annotations__", "__annotations_cache__"),
+        "__annotate__",
+        "__annotate_func__",
+        "__annotations__",
+        "__annotations_cache__",
+        "__doc__",
+        "__firstlineno__",
+        "__module__",
+        "__qualname__",
+        "__slotnames__",
+        "__slots__",
+        "__static_attributes__",
+        "__tiercluster_class__",
+        "_abc_impl",
     )
+)
+_GENERATED_DESCRIPTORS = ("_tuplegetter", "RequestMethod")  # of named tuples, and of scikit-learn
+_METHOD_TYPES = (
+    FunctionType,
+    property,
+    classmethod,
+    staticmethod,
+    partialmethod,
+    singledispatchmethod,
 )
 
 
-def libraries_of(kind: type) -> set[str]:
+# --- members that libraries add -----------------------------------------------------------------
+
+
+def libraries_of_bases(kind: type) -> set[str]:
     """Return the third-party packages of a class's bases and metaclass, which may add members."""
-    found = {package_of(base) for base in (*kind.__mro__, type(kind)) if not is_user_code(base)}
-    return found - sys.stdlib_module_names
+    bases = [*kind.__mro__, type(kind)]
+    packages = {package_of(base) for base in bases if not is_user_code(base)}
+    return packages - sys.stdlib_module_names
 
 
-def frameworks_of(kind: type) -> set[str]:
-    """Return the libraries that have *fields* in a class, its bases or its subclasses.
+def libraries_with_fields_in(kind: type) -> set[str]:
+    """Return the libraries that have put fields into a class, its bases or its subclasses.
 
     A field is a library's descriptor, such as a column of an ORM. Fields cannot be hashed: they
     lead to all of the library's state, which is filled in lazily.
     """
-    libraries = libraries_of(kind)
-    family = (*kind.__mro__, *type.__subclasses__(kind)) if libraries else ()
-    members = (
-        (owner, *item) for owner in filter(is_user_code, family) for item in vars(owner).items()
-    )
-    fields = (
-        member
-        for owner, name, member in members
-        if hasattr(type(member), "__get__")
-        and is_bare(member)
-        and not is_derived(owner, name, member)
-    )
-    return libraries & {package_of(type(field)) for field in fields}
+    libraries = libraries_of_bases(kind)
+    if not libraries:
+        return set()
+
+    field_packages = set()
+    for relative in [*kind.__mro__, *type.__subclasses__(kind)]:
+        if not is_user_code(relative):
+            continue
+        for name, member in vars(relative).items():
+            is_descriptor = hasattr(type(member), "__get__") and not _wraps_function(member)
+            if is_descriptor and not is_generated_member(relative, name, member):
+                field_packages.add(package_of(type(member)))
+    return libraries & field_packages
 
 
-def is_bare(member: Any) -> bool:
-    """Return whether a class member is an ordinary object, and not a wrapper of a function."""
-    return member_content(member) is member and not is_wrapper(member)
+def package_of_member(member: Any) -> str | None:
+    """Return the package that defines a member's class; None for methods, arrays and models."""
+    kind: Any = type(member)
+    if _wraps_function(member) or library_name(kind) or is_model(kind):
+        return None
+    return package_of(kind)
 
 
-def is_wrapper(member: Any) -> bool:
-    return "__wrapped__" in peek_attribute(member, "__dict__", ())
-
-
-def is_derived(kind: type, name: str, member: Any) -> bool:
+def is_generated_member(kind: type, name: str, member: Any) -> bool:
     """Return whether Python or a library has generated a class member from the other members.
 
-    Such members add no information, and differ among processes or are filled in lazily.
+    Such members add no information, and they differ between processes or are filled in lazily.
     """
-    if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
+    if name in _CLASS_METADATA or type(member) in (MemberDescriptorType, GetSetDescriptorType):
         return True
-    if type(member).__name__ in ("_tuplegetter", "RequestMethod"):  # the second of scikit-learn
+    if type(member).__name__ in _GENERATED_DESCRIPTORS:
         return True
     if issubclass(kind, Enum) and name in kind.__members__:
-        return True
-    if not (name.startswith("_") and name.endswith("_")):
-        return issubclass(kind, tuple) and name in ("_make", "_replace", "_asdict")
+        return True  # `declared_fields` covers these
+
+    if _is_special_name(name):
+        return _is_generated_special_member(name, member)
+    return issubclass(kind, tuple) and name in ("_make", "_replace", "_asdict")
+
+
+def _is_generated_special_member(name: str, member: Any) -> bool:
+    """Return whether a member such as ``__init__`` comes from a library and not from the user."""
     function = member.fget if type(member) is property else member
     if type(function) in (FunctionType, classmethod, staticmethod):
         function = innermost(function)
     if type(function) is not FunctionType:
         return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+
+    # These libraries compile their methods from strings, so the methods look like the user's code.
     code = function.__code__
-    is_generated = code.co_qualname.startswith("__create_fn__") or "<attrs " in code.co_filename
-    is_of_tuple = module_name(function.__globals__).startswith("namedtuple_")
-    return is_generated or is_of_tuple or not is_user_code(function)
+    is_from_dataclass = code.co_qualname.startswith("__create_fn__")
+    is_from_attrs = "<attrs " in code.co_filename
+    is_from_namedtuple = module_name(function.__globals__).startswith("namedtuple_")
+    return is_from_dataclass or is_from_attrs or is_from_namedtuple or not is_user_code(function)
 
 
 def is_special_data(name: str, member: Any) -> bool:
     """Return whether a member is data that a library fills in, such as ``__signature__``."""
-    if not (name.startswith("_") and name.endswith("_")) or type(member) is str:
+    if not _is_special_name(name) or type(member) is str:
         return False
-    kinds = (FunctionType, property, classmethod, staticmethod, partialmethod, singledispatchmethod)
-    return type(member) not in kinds and not is_wrapper(member)
+    return type(member) not in _METHOD_TYPES and not _is_decorator_object(member)
 
 
-def is_table_of_library(kind: type, name: str, member: Any) -> bool:
-    """Return whether a member is a dict of names that a library's base class has, too.
+def is_library_name_table(kind: type, name: str, member: Any) -> bool:
+    """Return whether a member is a dict with string keys that a library's base class also has.
 
-    Such a base mostly makes one for each subclass, in an order that may follow the hash seed.
+    Such a base usually builds one for each subclass, in an order that may depend on the hash seed.
     """
-    is_of_names = issubclass(type(member), dict) and set(map(type, member)) <= {str}
-    return is_of_names and any(
-        name in vars(base) and not is_user_code(base) for base in kind.__mro__
-    )
+    if not issubclass(type(member), dict) or any(type(key) is not str for key in member):
+        return False
+    return any(name in vars(base) and not is_user_code(base) for base in kind.__mro__)
 
 
-def member_content(member: Any) -> Any:
-    """Return the functions inside a standard descriptor, or any other member unchanged."""
+def _is_special_name(name: str) -> bool:
+    return name.startswith("_") and name.endswith("_")
+
+
+# --- descriptors --------------------------------------------------------------------------------
+
+
+def unwrap_descriptor(member: Any) -> Any:
+    """Return a tuple of a standard descriptor's class and the functions that it holds.
+
+    For example, a static method becomes ``(staticmethod, function)``. Any other class member is
+    returned unchanged.
+    """
     kind = type(member)
     if issubclass(kind, staticmethod | classmethod):
-        return kind, member_content(member.__func__)
+        return kind, unwrap_descriptor(member.__func__)
+
     if issubclass(kind, property | DynamicClassAttribute):
-        return (
-            kind,
-            member.fget,
-            member.fset,
-            member.fdel,
-            is_user_code(kind) and attributes(member) | {"__doc__": None},
-        )
-    if kind.__name__ == cached_property.__name__ and not is_user_code(kind):  # also that of Django
+        # The user's own subclass may have further attributes. Its docstring is left out.
+        extras = attributes(member) | {"__doc__": None} if is_user_code(kind) else False
+        return kind, member.fget, member.fset, member.fdel, extras
+
+    # Comparing the name also finds Django's version.
+    if kind.__name__ == cached_property.__name__ and not is_user_code(kind):
         return kind, member.func
+
     if kind is partialmethod:
         return kind, member.func, member.args, member.keywords
+
     if kind is singledispatchmethod:
-        overloads = member.dispatcher.registry
-        return kind, {of: member_content(overload) for of, overload in overloads.items()}
+        overloads = member.dispatcher.registry.items()
+        return kind, {for_type: unwrap_descriptor(overload) for for_type, overload in overloads}
+
     return member
+
+
+def _wraps_function(member: Any) -> bool:
+    return unwrap_descriptor(member) is not member or _is_decorator_object(member)
+
+
+def _is_decorator_object(member: Any) -> bool:
+    return "__wrapped__" in peek_attribute(member, "__dict__", ())
+
+
+# --- fields -------------------------------------------------------------------------------------
 
 
 def annotations_of(definition: Any) -> dict[str, Any]:
@@ -137,31 +192,68 @@ def annotations_of(definition: Any) -> dict[str, Any]:
 
 
 def declared_fields(kind: type) -> list[Any]:
-    """Return the fields that a class declares to enum, namedtuple, dataclass, pydantic or attrs."""
-    held = vars(kind)
-    found = list[Any]()
-    if held.get("__pydantic_complete__") is False:  # its first use would resolve a quoted name
-        with suppress(Exception):  # raised by the user's annotations; that use will find out
-            kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)  # type: ignore[attr-defined]
-    found += [(name, type_structure(hint)) for name, hint in annotations_of(kind).items()]
+    """Describe the fields of an enum, a named tuple, or a dataclass, pydantic or attrs class."""
+    _finish_pydantic_model(kind)
+
+    fields: list[Any] = [
+        (name, type_structure(hint)) for name, hint in annotations_of(kind).items()
+    ]
     if issubclass(kind, Enum):
-        for name, member in kind.__members__.items():
-            own = {name: value for name, value in vars(member).items() if not name.endswith("_")}
-            found.append((name, member._value_, own))
-    if issubclass(kind, tuple) and "_fields" in held:  # older code assigns these afterwards
-        found.append(getattr(kind.__new__, "__defaults__", None))
-    if "__dataclass_params__" in held:
-        found.append(repr(held["__dataclass_params__"]))
-        for field in dataclasses.fields(kind):
-            options = attributes(field).items()
-            unset = type(dataclasses.MISSING)  # a worker has a copy of it
-            found.append(
-                {n: value for n, value in options if n[0] != "_" and type(value) is not unset}
-            )
-    fields = held.get("__pydantic_fields__", {})
-    found += [(name, type_structure(hint)) for name, hint in fields.items()]
-    found += [attributes(value) for value in held.get("__private_attributes__", {}).values()]
-    if "__pydantic_decorators__" in held:
-        groups = attributes(held["__pydantic_decorators__"]).values()
-        found += [(name, decorator.info) for group in groups for name, decorator in group.items()]
-    return [*found, *map(attributes, held.get("__attrs_attrs__", ()))]
+        fields += _enum_members(kind)
+    if issubclass(kind, tuple) and "_fields" in vars(kind):
+        # Older code assigns these defaults after it has created the named tuple.
+        fields.append(getattr(kind.__new__, "__defaults__", None))
+    if "__dataclass_params__" in vars(kind):
+        fields += _dataclass_fields(kind)
+    fields += _pydantic_fields(kind)
+    fields += [attributes(field) for field in vars(kind).get("__attrs_attrs__", ())]
+    return fields
+
+
+def _finish_pydantic_model(kind: Any) -> None:
+    """Resolve a model's quoted annotations now, so that its first use does not change its hash."""
+    if vars(kind).get("__pydantic_complete__") is False:
+        with suppress(Exception):  # the user's annotations raised it; the first use will report it
+            kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
+
+
+def _enum_members(kind: type[Enum]) -> list[Any]:
+    """Describe each member of an enum by its name, its value and the user's extra attributes."""
+    members = []
+    for name, member in kind.__members__.items():
+        extras = {key: value for key, value in vars(member).items() if not key.endswith("_")}
+        members.append((name, member._value_, extras))
+    return members
+
+
+def _dataclass_fields(kind: type) -> list[Any]:
+    """Describe the options of a dataclass and of each of its fields."""
+    descriptions: list[Any] = [repr(vars(kind)["__dataclass_params__"])]
+
+    # Compare the class of the marker, because a worker has its own copy of the object.
+    unset_marker_type = type(dataclasses.MISSING)
+    for field in dataclasses.fields(kind):
+        options = {
+            name: value
+            for name, value in attributes(field).items()
+            if not name.startswith("_") and type(value) is not unset_marker_type
+        }
+        descriptions.append(options)
+    return descriptions
+
+
+def _pydantic_fields(kind: type) -> list[Any]:
+    """Describe the fields, private attributes and validators of a pydantic model, if it is one."""
+    members = vars(kind)
+    descriptions: list[Any] = []
+
+    for name, field in members.get("__pydantic_fields__", {}).items():
+        descriptions.append((name, type_structure(field)))
+
+    for private_attribute in members.get("__private_attributes__", {}).values():
+        descriptions.append(attributes(private_attribute))
+
+    if "__pydantic_decorators__" in members:
+        for decorators in attributes(members["__pydantic_decorators__"]).values():
+            descriptions += [(name, decorator.info) for name, decorator in decorators.items()]
+    return descriptions

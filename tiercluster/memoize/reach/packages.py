@@ -1,9 +1,9 @@
-"""Packages of the user's that are too large to follow, such as a checkout of SymPy.
+"""Detects user packages that are too large to analyze, and hashes their source files instead.
 
-A walk has a `Budget` for each package. A package that exceeds it is *large*, and the walk begins
-again. Once a key has taken `MAX_TOTAL_WORK`, all packages are large. A large package counts by its
-`Sources`, and by the `summaries` of its variables. A process reads both once, for all functions.
-See docs/design/keys.md#large-packages.
+An example is a checkout of SymPy. A walk has a `Budget` for each package. A package that exceeds it
+is *large*, and the walk starts again. Once a key has taken `MAX_TOTAL_WORK`, all packages are
+large. A large package is hashed by its `PackageSources` and by the `summaries` of its variables. A
+process reads both once, for all functions. See docs/design/keys.md#large-packages.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache, partial
-from itertools import takewhile
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
@@ -34,15 +33,15 @@ from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT, module_of
 
-from .variables import Guards
+from .guards import Guards
 
-# An instruction, a variable's share or a value is one unit of work, of about 10 microseconds.
+# One unit of work takes about 10 microseconds, as for one instruction or one object in a value.
 MAX_WORK: Final = 40_000  # of one walk in one package
 MAX_TOTAL_WORK: Final = 3 * MAX_WORK  # for one key, in all packages and walks
 WORK_OF_VARIABLE: Final = 5
 MAX_DEFINITIONS: Final = 100  # in one variable; a larger table of functions takes all of the budget
-MIN_LARGE_BYTES: Final = 100_000  # a package with less source is followed while the total allows
-MAX_FOLLOWED_BYTES: Final = 2_000_000  # with more, it has a budget only for its own functions
+MIN_LARGE_BYTES: Final = 100_000  # a package with less source is analyzed while the total allows
+MAX_FOLLOWED_BYTES: Final = 2_000_000  # with more, it is analyzed only for its own cached functions
 MAX_SOURCES: Final = 20_000  # files whose hash is remembered
 
 _IMPORT = r"\b(?:from +[\w.]+ +)?import(?:_module)? *(?:\([^)]*\)|.*)"
@@ -50,220 +49,347 @@ _ASSIGNMENT = r"(?<![\w.])\w+(?:\.\w+|\[[^]\n]*\])+ *=(?!=)|\b(?:setattr|patch|p
 _SETTINGS = re.compile(r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|params|state)(\b|_)")
 
 
-class TooLarge(Exception):
-    """The user has too much code to analyze function by function. ``large`` names the packages."""
-
-    def __init__(self, large: frozenset[str]) -> None:
-        self.large = large
-
-
-class _AllPackages(frozenset[str]):
-    """Contains all packages of the user's. Iterating gives only those that were found large."""
-
-    def __contains__(self, package: object) -> bool:
-        return package not in ("", SCRIPT) and is_user_package(str(package))
-
-
-class Budget:
-    """Limits the work that one walk may spend on each of the user's packages, and on all.
-
-    It counts work and not time, so that all processes find the same packages too large.
-
-    Args:
-        large: The packages that are already known to be too large.
-        home: The package of the cached function, or of the definition in an argument.
-        total: The work that earlier walks have spent on the same key.
-    """
-
-    def __init__(self, large: frozenset[str], home: str, total: int) -> None:
-        self._spent = Counter[str]()
-        self._large = large
-        self._home = home
-        self.total = total
-
-    def spend(self, package: str, work: int, definitions: int = 0) -> None:
-        """Add to the work spent on analyzing a package's code for a cache key.
-
-        More than `MAX_DEFINITIONS` ``definitions`` use up the package's budget at once.
-
-        Raises:
-            TooLarge: The package must be hashed by its source files and variables instead.
-        """
-        self.total += work
-        if package in ("", SCRIPT) or package in self._large:
-            return
-        # Code that cannot be imported by its name, as from `runpy`, has no package to count by.
-        if self.total > MAX_TOTAL_WORK and is_user_package(package):
-            raise TooLarge(_AllPackages({*self._large, package}))
-        self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
-        is_spent = self._spent[package] > MAX_WORK
-        if is_spent or package != self._home:
-            limit = MIN_LARGE_BYTES if is_spent else MAX_FOLLOWED_BYTES
-            if _size_bytes(locations_of(package)) >= limit:
-                raise TooLarge(self._large | {package})
-
-
-def package_with(definition: Any) -> str:
-    """Return the top-level package of the user's function, class or module, or an empty string."""
-    if not issubclass(type(definition), FunctionType | type | ModuleType):
-        return ""
+def user_package_of(definition: Any) -> str | None:
+    """Return the top-level package of a user's function, class or module; None for the rest."""
     if type(definition) is FunctionType:
         module = module_name(definition.__globals__)
     elif issubclass(type(definition), type):
         module = str(module_of(definition))
-    else:
+    elif issubclass(type(definition), ModuleType):
         module = module_name(globals_in(definition))
-    return module.partition(".")[0] if is_user_code(definition) else ""
+    else:
+        return None
+
+    package = module.partition(".")[0]
+    return package if package and is_user_code(definition) else None
 
 
-class Sources:
+# --- deciding which packages are large ----------------------------------------------------------
+
+
+class PackageTooLarge(Exception):
+    """The user has too much code to analyze function by function.
+
+    Attributes:
+        large_packages: All packages that are now known to be too large.
+    """
+
+    def __init__(self, large_packages: frozenset[str]) -> None:
+        self.large_packages = large_packages
+
+
+class _AllUserPackages(frozenset[str]):
+    """Contains every package of the user's. Iterating gives only those that were found large."""
+
+    def __contains__(self, package: object) -> bool:
+        return package not in (None, "", SCRIPT) and is_user_package(str(package))
+
+
+class Budget:
+    """Limits the work that one walk may spend on each of the user's packages, and in total.
+
+    It counts work and not time, so that all processes find the same packages too large.
+
+    Args:
+        large_packages: The packages that are already known to be too large.
+        root_package: The package of the cached function, or of the definition in an argument.
+        earlier_work: The work that earlier walks have spent on the same key.
+    """
+
+    def __init__(
+        self, large_packages: frozenset[str], root_package: str | None, earlier_work: int
+    ) -> None:
+        self.total = earlier_work
+        self._large_packages = large_packages
+        self._root_package = root_package
+        self._work_by_package = Counter[str]()
+
+    def spend(self, package: str | None, work: int, definitions: int = 0) -> None:
+        """Add to the work spent on analyzing a package's code for a cache key.
+
+        Args:
+            package: The user's package that caused the work, if any.
+            work: The amount of work.
+            definitions: The number of functions and classes that this work has found.
+
+        Raises:
+            PackageTooLarge: The package must be hashed by its source files instead.
+        """
+        self.total += work
+        if package is None or package == SCRIPT or package in self._large_packages:
+            return
+
+        # Code that cannot be imported by its name, as from `runpy`, has no files to fall back on.
+        if self.total > MAX_TOTAL_WORK and is_user_package(package):
+            raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
+
+        self._work_by_package[package] += work
+        if definitions > MAX_DEFINITIONS:
+            # Analyzing them all would exceed the budget, so do not even start.
+            self._work_by_package[package] += MAX_WORK
+
+        if self._is_too_large(package):
+            raise PackageTooLarge(self._large_packages | {package})
+
+    def _is_too_large(self, package: str) -> bool:
+        if self._work_by_package[package] > MAX_WORK:
+            return _source_bytes(locations_of(package)) >= MIN_LARGE_BYTES
+        if package != self._root_package:
+            return _source_bytes(locations_of(package)) >= MAX_FOLLOWED_BYTES
+        return False
+
+
+# --- hashing a large package --------------------------------------------------------------------
+
+
+class _SourceFile(NamedTuple):
+    """A Python file. Its ``relative_path`` is like "/core/add.py", or empty for a lone module."""
+
+    relative_path: str
+    path: str
+
+
+class _LoadedFile(NamedTuple):
+    """The hash that a file had when its module was first seen with this spec."""
+
+    spec: object
+    digest: bytes
+
+
+class _ProgramSize(NamedTuple):
+    """Counts that grow whenever the program imports a module, runs a cell or defines a global."""
+
+    modules: int
+    notebook_cells: int
+    package_globals: int
+
+
+class PackageSources:
     """The source files of a large package, and how the user's other code uses that package.
 
     Attributes:
-        digest: The hash of its Python files, the same in every checkout.
-        steady: The modules that are loaded whatever has been called so far: those that come with
-            the package, and those that the other code imports. Modules of settings, too.
-        lazy: Its other modules, loaded or not.
-        assigned: The names in the other code's assignments to what it has imported from here.
+        digest: The hash of its Python files, which is the same in every checkout.
+        eager_modules: The modules that are loaded whichever functions have been called: those that
+            the package imports at once, those that other code imports, and modules of settings.
+        lazy_modules: The package's other modules, whether or not they are loaded.
+        assigned_names: The names in the other code's assignments to things from this package.
         settings: The module and name of the variables that are assigned, or named like settings.
     """
 
     def __init__(self, package: str) -> None:
         self._package = package
-        self._guards = Guards()
-        self._progress = 0, 0, 0
-        self._loaded: dict[str, tuple[object, bytes]] = {}  # by path: the spec, and the hash then
-        self.steady = frozenset((package,))
-        self._read()
+        self._loaded_files: dict[str, _LoadedFile] = {}
+        self._reload_guards = Guards()
+        self._scanned_size: _ProgramSize | None = None
+        self.eager_modules = frozenset([package])
+        self._scan()
 
-    def current(self) -> str:
-        """Return a token that stays the same object while this object's attributes are unchanged.
+    def refresh(self) -> str:
+        """Update the attributes, and return a token that is the same object while they are equal.
 
-        The files are checked again only after an import, a reload, a new global or a notebook cell.
+        The files are read again only after an import, a reload, a new global or a notebook cell.
         """
-        if self._progress != self._progress_now() or not self._guards.hold():
-            self._read()
+        if self._scanned_size != self._program_size() or not self._reload_guards.all_pass():
+            self._scan()
         return self._token
 
-    def _read(self) -> None:
+    def _program_size(self) -> _ProgramSize:
+        package_globals = sum(map(len, self._namespaces))
+        return _ProgramSize(len(sys.modules), len(_notebook_cells()), package_globals)
+
+    def _scan(self) -> None:
+        """Hash the package's files, and find out which of its modules and settings are in use."""
         modules = dict(sys.modules)
-        own = {name: globals_in(modules[name]) for name in modules if self._has(name)}
-        self._globals = list(own.values())
-        progress = self._progress_now()
-        guards = Guards()
-        for known in own.values():
-            guards.expect(partial(known.get, "__spec__"), known.get("__spec__"))
-        specs = {file_of(known): known.get("__spec__") for known in own.values()}
-        files = list(_files(locations_of(self._package)))
-        hashes = [(name, self._hashes(path, specs.get(path))) for name, path in files]
-        self.digest = digest_of(sorted(hashes))
-        self._read_other_code(modules)
-        # A module moves to the end of `sys.modules` when its import ends.
-        self.steady |= {*takewhile(self._package.__ne__, own), *filter(_SETTINGS.search, own)}
-        below = (name.removesuffix(".py").removesuffix("/__init__") for name, _ in files)
-        self.lazy = {self._package + name.replace("/", ".") for name in below} - self.steady
-        self.settings = [
-            (module, name)
-            for module in sorted(own.keys() & self.steady)
-            for name, value in list(own[module].items())
-            if self._is_setting(module, name, value)
-        ]
-        state = self.digest, sorted(self.steady), sorted(self.assigned), progress[-1]
+        namespaces = {name: globals_in(modules[name]) for name in modules if self._contains(name)}
+        self._namespaces = list(namespaces.values())
+        program_size = self._program_size()
+
+        reload_guards = Guards()  # reloading a module replaces its spec
+        for namespace in namespaces.values():
+            reload_guards.expect(partial(namespace.get, "__spec__"), namespace.get("__spec__"))
+
+        files = list(_source_files(locations_of(self._package)))
+        self.digest = self._hash_files(files)
+        self._scan_other_code(modules)
+        self._classify_modules(list(namespaces), files)
+        self.settings = self._find_settings(namespaces)
+
+        state = (
+            self.digest,
+            sorted(self.eager_modules),
+            sorted(self.assigned_names),
+            program_size.package_globals,
+        )
         self._token = sys.intern(digest_of(state).hex())
-        self._guards = guards
-        self._progress = progress
+        # Set these last, so that another thread does not take an unfinished scan to be current.
+        self._reload_guards = reload_guards
+        self._scanned_size = program_size
 
-    def _progress_now(self) -> tuple[int, int, int]:
-        """Count the loaded modules, the notebook's cells, and the package's globals."""
-        return len(sys.modules), len(_cells()), sum(map(len, self._globals))
-
-    def _read_other_code(self, modules: dict[str, ModuleType]) -> None:
-        texts = list(filter(None, self._other_code(modules)))
-        imports = [words for text in texts for words in _words_in(_IMPORT, text)]
-        imported = set[str]().union(*imports)
-        named = (name for name in modules if imported.issuperset(name.split(".")))
-        self.steady |= {name for name in named if package_with(modules[name])}
-        aliases = {word for words in imports if self._package in words for word in words}
-        targets = (words for text in texts for words in _words_in(_ASSIGNMENT, text))
-        self.assigned = {word for words in targets if words & aliases for word in words}
-
-    def _is_setting(self, module: str, name: str, value: Any) -> bool:
-        if name not in self.assigned and (callable(value) or name.endswith("__")):
-            return False
-        is_named = name in self.assigned or bool(_SETTINGS.search(f"{module}.{name}"))
-        return is_named and not globals_in(value)
-
-    def _has(self, module: str) -> bool:
+    def _contains(self, module: str) -> bool:
         return module.partition(".")[0] == self._package
 
-    def _hashes(self, path: str, spec: object) -> list[bytes]:
-        """Return a file's hash when its module was loaded, and its present hash if that differs."""
-        now = _file_digest(path, _stamp(path))
-        if spec is None or self._loaded.get(path, (None,))[0] is not spec:
-            self._loaded[path] = spec, now
-        return list(dict.fromkeys((self._loaded[path][1], now)))
+    def _hash_files(self, files: Collection[_SourceFile]) -> bytes:
+        specs = {file_of(namespace): namespace.get("__spec__") for namespace in self._namespaces}
+        digests = [
+            (file.relative_path, self._hash_file(file.path, specs.get(file.path))) for file in files
+        ]
+        return digest_of(sorted(digests))
 
-    def _other_code(self, modules: dict[str, ModuleType]) -> Iterator[str]:
-        yield from _cells()
-        yield from sys.orig_argv if "-c" in sys.orig_argv else ()
-        others = {name for name in modules if "." not in name and package_with(modules[name])}
+    def _hash_file(self, path: str, spec: object) -> list[bytes]:
+        """Return a file's hash when its module was loaded, and its present hash if that differs.
+
+        ``spec`` is the module's ``__spec__``, or None if the module is not loaded.
+        """
+        digest = _file_digest(path, _file_stamp(path))
+
+        loaded = self._loaded_files.get(path)
+        is_same_import = loaded is not None and spec is not None and loaded.spec is spec
+        if loaded is None or not is_same_import:
+            loaded = self._loaded_files[path] = _LoadedFile(spec, digest)
+
+        return [digest] if digest == loaded.digest else [loaded.digest, digest]
+
+    def _classify_modules(self, loaded_modules: list[str], files: Collection[_SourceFile]) -> None:
+        """Divide the package's modules into those that are always loaded and the rest."""
+        # A module moves to the end of `sys.modules` when its import finishes. So the modules that
+        # precede the package were imported by the package itself.
+        imported_by_package = loaded_modules
+        if self._package in loaded_modules:
+            imported_by_package = loaded_modules[: loaded_modules.index(self._package)]
+        settings_modules = [name for name in loaded_modules if _SETTINGS.search(name)]
+        self.eager_modules |= {*imported_by_package, *settings_modules}
+
+        all_modules = set()
+        for file in files:
+            module_path = file.relative_path.removesuffix(".py").removesuffix("/__init__")
+            all_modules.add(self._package + module_path.replace("/", "."))
+        self.lazy_modules = all_modules - self.eager_modules
+
+    def _scan_other_code(self, modules: Mapping[str, ModuleType]) -> None:
+        """Search the user's other source code for imports of this package and assignments to it."""
+        sources = list(self._other_sources(modules))
+
+        # Each statement is reduced to its words: ``import a.b as c`` to {"import", "a", "b", ...}.
+        imports = [words for source in sources for words in _words_of_matches(_IMPORT, source)]
+        imported_words = {word for words in imports for word in words}
+        self.eager_modules |= {
+            name
+            for name, module in modules.items()
+            if imported_words.issuperset(name.split(".")) and user_package_of(module)
+        }
+
+        package_aliases = {word for words in imports if self._package in words for word in words}
+        assigned_names = set[str]()
+        for source in sources:
+            for words in _words_of_matches(_ASSIGNMENT, source):
+                if not words.isdisjoint(package_aliases):
+                    assigned_names |= words
+        self.assigned_names = assigned_names
+
+    def _other_sources(self, modules: Mapping[str, ModuleType]) -> Iterator[str]:
+        """Yield the user's source code outside this package that may refer to the package."""
+        yield from _notebook_cells()
+        if "-c" in sys.orig_argv:
+            yield from sys.orig_argv
+
+        other_packages = {
+            name for name, module in modules.items() if "." not in name and user_package_of(module)
+        }
+        other_packages.discard(self._package)
         for name, module in modules.items():
-            is_other = name.partition(".")[0] in others and not self._has(name)
-            if is_other and (path := file_of(globals_in(module))):
-                yield _text_naming(self._package, path, _stamp(path))
+            if name.partition(".")[0] not in other_packages:
+                continue
+            path = file_of(globals_in(module))
+            if path and (source := _source_mentioning(self._package, path, _file_stamp(path))):
+                yield source
+
+    def _find_settings(self, namespaces: Mapping[str, dict[str, Any]]) -> list[tuple[str, str]]:
+        return [
+            (module, name)
+            for module in sorted(namespaces.keys() & self.eager_modules)
+            for name, value in list(namespaces[module].items())
+            if self._is_setting(module, name, value)
+        ]
+
+    def _is_setting(self, module: str, name: str, value: Any) -> bool:
+        """Return whether other code assigns a global, or the global looks like configuration."""
+        is_module = bool(globals_in(value))
+        if is_module:
+            return False
+        if name in self.assigned_names:
+            return True
+        is_data = not callable(value) and not name.endswith("__")
+        return is_data and _SETTINGS.search(f"{module}.{name}") is not None
 
 
-def sources_of(package: str) -> Sources:
-    """Return the up-to-date `Sources` of a top-level package, without importing it."""
-    sources = _sources_at(package, locations_of(package))
-    sources.current()
+def sources_of(package: str) -> PackageSources:
+    """Return the up-to-date `PackageSources` of a top-level package, without importing it."""
+    sources = _cached_sources(package, locations_of(package))
+    sources.refresh()
     return sources
 
 
+# In the cached functions below, ``locations`` and ``stamp`` are otherwise unused parameters that
+# keep an outdated result from being reused.
+
+
 @lru_cache(MAX_SOURCES)
-def _sources_at(package: str, locations: tuple[str, ...]) -> Sources:
-    return Sources(package)
+def _cached_sources(package: str, locations: tuple[str, ...]) -> PackageSources:
+    return PackageSources(package)
 
 
-def _cells() -> list[str]:
+@lru_cache(MAX_SOURCES)
+def _source_mentioning(package: str, path: str, stamp: object) -> str | None:
+    """Return the text of a Python file, or None if it does not mention the package."""
+    if not path.endswith(".py"):
+        return None
+    content = read_or_empty(path)
+    return content.decode(errors="replace") if package.encode() in content else None
+
+
+@lru_cache(MAX_SOURCES)
+def _file_digest(path: str, stamp: object) -> bytes:
+    content = read_or_empty(path).replace(b"\r\n", b"\n")  # Python ignores the difference, too
+    return blake3(content).digest()
+
+
+def _file_stamp(path: str) -> object:
+    status = status_of(path)
+    return stamp_of(status) if status else None
+
+
+def _notebook_cells() -> list[str]:
     """Return the source of the cells that IPython has run."""
     cells: list[str] = globals_in(sys.modules.get(SCRIPT)).get("_ih", [])
     return cells
 
 
 @lru_cache(MAX_SOURCES)
-def _words_in(pattern: str, text: str) -> list[set[str]]:
+def _words_of_matches(pattern: str, text: str) -> list[set[str]]:
     """Return the set of words in each match of a pattern."""
     return [set(re.findall(r"\w+", match)) for match in re.findall(pattern, text)]
 
 
 @lru_cache(MAX_SOURCES)
-def _text_naming(package: str, path: str, stamp: object) -> str:
-    """Return the text of a Python file if it mentions the package, or an empty string."""
-    content = read_or_empty(path) if path.endswith(".py") else b""
-    return content.decode(errors="replace") if package.encode() in content else ""
+def _source_bytes(locations: tuple[str, ...]) -> int:
+    statuses = [status_of(file.path) for file in _source_files(locations)]
+    return sum(status.st_size for status in statuses if status)
 
 
-@lru_cache(MAX_SOURCES)
-def _file_digest(path: str, stamp: object) -> bytes:
-    return blake3(read_or_empty(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
-
-
-@lru_cache(MAX_SOURCES)
-def _size_bytes(locations: tuple[str, ...]) -> int:
-    return sum(status.st_size for _, path in _files(locations) if (status := status_of(path)))
-
-
-def _stamp(path: str) -> object:
-    return (status := status_of(path)) and stamp_of(status)
-
-
-def _files(locations: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name within the package and the path of each Python file."""
-    for root in map(os_path.normpath, locations):
+def _source_files(locations: Collection[str]) -> Iterator[_SourceFile]:
+    """Yield the Python files of a package, given its directories or its single file."""
+    for location in locations:
+        root = os_path.normpath(location)
         if not os_path.isdir(root):
-            yield "", root
-        for directory, below, names in os.walk(root):
-            below[:] = [name for name in below if name.isidentifier() and name != "__pycache__"]
-            paths = (f"{slashed(directory)}/{name}" for name in names if name.endswith(".py"))
-            yield from ((path.removeprefix(root), path) for path in paths)
+            yield _SourceFile(relative_path="", path=root)
+            continue
+
+        for directory, subdirectories, file_names in os.walk(root):
+            # Descend only into directories that can be subpackages.
+            subdirectories[:] = [
+                name for name in subdirectories if name.isidentifier() and name != "__pycache__"
+            ]
+            for file_name in file_names:
+                if file_name.endswith(".py"):
+                    path = f"{slashed(directory)}/{file_name}"
+                    yield _SourceFile(relative_path=path.removeprefix(root), path=path)

@@ -1,19 +1,19 @@
-"""What a route such as ``["model"].name`` selects in a value, found without running any code.
+"""Follows a chain of lookups such as ``["model"].name`` into a value, without running any code.
 
-A route is followed only through *plain* containers and objects, where reading one item or attribute
-can tell nothing about the others. Whatever it has reached by then counts as a whole.
-See docs/design/keys.md#partial-reads.
+Such a chain is called a *route*. It is followed only through plain containers and objects, where
+reading one item or attribute reveals nothing about the others. Whatever it has reached by then is
+hashed as a whole. See docs/design/keys.md#partial-reads.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from operator import length_hint
 from types import FunctionType, MemberDescriptorType, NoneType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
 from tiercluster.memoize.code.origins import is_user_code
@@ -24,42 +24,50 @@ from tiercluster.memoize.hashing.states import is_compared_by_identity
 from tiercluster.values.classes import derives_from, package_of
 from tiercluster.values.shapes import registered_shape
 
-from .variables import MISSING, Guards
+from .guards import Guards
+from .variables import MISSING
 
-WHOLE: Final[frozenset[Route]] = frozenset([()])  # the routes of a variable of which all counts
+WHOLE: Final[frozenset[Route]] = frozenset([()])  # one empty route selects all of a variable
 
-_KEYS = SCALARS | {str, int, bool, float, bytes, NoneType}
-_BUILT_IN = _KEYS | {dict, list, tuple, object}
+_KEY_TYPES = SCALARS | {str, int, bool, float, bytes, NoneType}
 _KEY_BASES = ("numpy:number", "numpy:str_", "uuid:UUID", "pathlib:PurePath")
 _KEY_METHODS = ("__hash__", "__eq__", "__index__")
+_BUILT_IN_TYPES = _KEY_TYPES | {dict, list, tuple, object}
 _PLAIN_BASES = (object, tuple, SimpleNamespace)
 _PLAIN_PACKAGES = ("abc", "argparse", "typing", "pydantic", "pydantic_settings")
-_HOOKS = ("__getattr__", "__getattribute__", "__class__", "__cache_key__")
+_ATTRIBUTE_HOOKS = ("__getattr__", "__getattribute__", "__class__", "__cache_key__")
 
-_Taker = Callable[[Any, Any, Any], Any]  # gets a value, a key and a default, as `getattr` does
-_Step = tuple[type, _Taker, Any]  # the class that it starts from, and its key last
+_Accessor = Callable[[Any, Any, Any], Any]  # takes a value, a key and a default, as `getattr` does
+
+
+class _Step(NamedTuple):
+    """One lookup that has been made, recorded so that it can be repeated."""
+
+    container_type: type
+    accessor: _Accessor
+    key: Any
 
 
 class Selection:
-    """The values that some routes (chains of lookups) select in one variable.
+    """The values that some routes (chains of lookups) lead to in one variable.
 
     Args:
         getter: Returns the variable's value.
         routes: The routes to follow.
         hash_by: The function's option. A route stops at an instance of a listed class.
         keys: The arguments of a call, with `MISSING` for those that cannot be keys. The routes must
-            then share one `entry_of`. None before there is a call.
+            then have the same `up_to_last_argument`. None if there is no call yet.
 
     Attributes:
         values: The values at which the routes have ended.
-        pending: The routes that need a call's arguments to continue.
-        is_whole: The whole variable must be hashed, because a route could take no step, or ends at
-            an object whose identity code can test, as in ``models["a"] is default``.
-        container: The value in which the first argument was looked up.
+        argument_routes: The routes that need a call's arguments to continue.
+        needs_whole_variable: Whether a route could take no step, or ends at an object whose
+            identity the code can test, as in ``models["a"] is default``.
+        indexed_container: The value in which the first argument was looked up.
         keys_used: How many arguments a route has looked up.
-        place: Identifies the selected part. It is equal for all keys that lead to one record.
-        again: Follows the routes once more, and returns a new selection.
-        guards: While these hold, the routes reach the same objects. They keep only those alive.
+        identity: Identifies the selected part. It is equal for all keys that lead to one record.
+        repeat: Follows the routes once more, and returns a new selection.
+        guards: Checks that the routes lead to the same objects. They keep only those objects alive.
     """
 
     def __init__(
@@ -69,162 +77,216 @@ class Selection:
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
-        self._identified = tuple(hash_by)
+        self.repeat = partial(Selection, getter, routes, hash_by, keys)
+        self._getter = getter
+        self._hash_by_classes = tuple(hash_by)
         self._keys = keys
-        self.again = partial(Selection, getter, routes, hash_by, keys)
+
         self.values: list[Any] = []
-        self._stops: list[int | list[str] | None] = []  # how far each route has got
-        self.pending: list[Route] = []
-        self.is_whole = False
-        self.container: Any = None
+        self.argument_routes: list[Route] = []
+        self.needs_whole_variable = False
+        self.indexed_container: Any = None
         self.keys_used = 0
-        self._trail: tuple[Any, ...] = ()
         self.guards = Guards()
-        ordered = sorted(routes, key=spelled) if len(routes) > 1 else routes
-        for route in ordered:
-            self._follow(getter, route)
-        self.place = routes, self._trail
+        self._outcomes: list[int | list[str] | None] = []  # how each route has ended
+        self._key_path: tuple[Any, ...] = ()
+
+        # The order affects the hash, so it must be the same in every process.
+        ordered_routes = sorted(routes, key=format_route) if len(routes) > 1 else routes
+        for route in ordered_routes:
+            self._follow(route)
+        self.identity: Hashable = (routes, self._key_path)
 
     @property
-    def is_light(self) -> bool:
+    def has_only_small_primitives(self) -> bool:
         """Whether the values are only numbers, short strings and the like."""
-        are_leaves = PRIMITIVES.issuperset(map(type, self.values))
-        return are_leaves and sum(map(length_hint, self.values)) <= SLICE_CHARS
+        if not PRIMITIVES.issuperset(map(type, self.values)):
+            return False
+        return sum(map(length_hint, self.values)) <= SLICE_CHARS
 
-    def content(self) -> tuple[Any, ...]:
+    def value_to_hash(self) -> tuple[Any, ...]:
         """Return the value to hash in place of the whole variable."""
-        return digest_of(self._stops), *self.values
+        return digest_of(self._outcomes), *self.values
 
-    def _follow(self, getter: Callable[[], Any], route: Route) -> None:
-        value = getter()
+    def _follow(self, route: Route) -> None:
+        """Make as many of a chain's lookups as is safe, and record the value that they lead to."""
+        value = self._getter()
         steps: list[_Step] = []
         self.keys_used = 0
-        self._trail = ()
+        self._key_path = ()
+
         for selector in route:
-            kind: type = type(value)
-            if not is_plain(value, selector) or self._is_identified(value):
+            if not is_plain_lookup(value, selector) or self._has_hash_by_rule(value):
                 break
-            key = selector.key
-            if selector.is_variable:
-                if self._keys is None:
-                    self.pending.append(route)
-                    self._stops.append(None)
-                    self.guards.expect(lambda: type(_reached(getter, steps)), kind)
-                    return
-                key = self._keys[key]
-                if not self.keys_used:
-                    self.container = value
-                self.keys_used += 1
-            if key is MISSING or (kind in (list, tuple) and not hasattr(key, "__index__")):
+
+            if not selector.is_variable:
+                key = selector.key
+            elif self._keys is not None:
+                key = self._keys[selector.key]
+                self._note_argument_lookup(value)
+            else:
+                self._stop_at_argument(route, steps, value)
+                return
+
+            is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
+            if key is MISSING or is_invalid_index:
                 break
-            take = self._taker(kind, selector.lookup, key)
-            steps.append((kind, take, key))
-            value = take(value, key, MISSING)
+
+            step = self._make_step(type(value), selector.lookup, key)
+            steps.append(step)
+            value = step.accessor(value, key, MISSING)
             if selector.is_variable:
-                is_object = type(value) not in _BUILT_IN and is_user_code(type(value))
-                self._trail = (id(value),) if is_object else (*self._trail, key)
-        self.guards.expect(partial(_reached, getter, steps), value)
-        if value is MISSING:  # each class has its own exception for that
-            self._stops.append([kind.__name__ for kind, _, _ in steps])
-        else:
-            self._stops.append(len(steps))
-            self.values.append(value)
-            is_named = issubclass(type(value), FunctionType | type)
-            is_compared = len(steps) == len(route) and has_identity(value) and not is_named
-            self.is_whole |= is_compared or not steps
+                self._extend_key_path(key, value)
 
-    def _is_identified(self, value: Any) -> bool:
-        """Return whether ``hash_by`` has a rule for the value."""
-        return type(value) not in (dict, list, tuple) and isinstance(value, self._identified)
+        self._stop_at_value(route, steps, value)
 
-    def _taker(self, kind: type, lookup: Lookup, key: Any) -> _Taker:
+    def _has_hash_by_rule(self, value: Any) -> bool:
+        return type(value) not in (dict, list, tuple) and isinstance(value, self._hash_by_classes)
+
+    def _note_argument_lookup(self, container: Any) -> None:
+        if self.keys_used == 0:
+            self.indexed_container = container
+        self.keys_used += 1
+
+    def _make_step(self, container_type: type, lookup: Lookup, key: Any) -> _Step:
+        """Return the step that gets an item or an attribute from a container of this type."""
         if lookup is not Lookup.ATTRIBUTE:
-            return _element if kind in (list, tuple) else dict.get
-        for base in filter(is_user_code, kind.__mro__):  # it may get a property of that name
-            self.guards.expect(partial(vars(base).get, key), vars(base).get(key))
-        return getattr
+            accessor: _Accessor = _get_element if container_type in (list, tuple) else dict.get
+            return _Step(container_type, accessor, key)
+
+        # The user may later give the class a property of that name, which would hide the attribute.
+        for base in container_type.__mro__:
+            if is_user_code(base):
+                self.guards.expect(partial(vars(base).get, key), vars(base).get(key))
+        return _Step(container_type, getattr, key)
+
+    def _extend_key_path(self, key: Any, item: Any) -> None:
+        # Several keys may lead to the same object, so an object is identified by itself.
+        is_user_object = type(item) not in _BUILT_IN_TYPES and is_user_code(type(item))
+        self._key_path = (id(item),) if is_user_object else (*self._key_path, key)
+
+    def _stop_at_argument(self, route: Route, steps: Sequence[_Step], container: Any) -> None:
+        """End a route before a key that only the arguments of a call can supply."""
+        self.argument_routes.append(route)
+        self._outcomes.append(None)
+
+        getter = self._getter  # the check must not keep this selection alive
+        self.guards.expect(lambda: type(_repeat_steps(getter, steps)), type(container))
+
+    def _stop_at_value(self, route: Route, steps: Sequence[_Step], value: Any) -> None:
+        """Record the value at which a chain of lookups has ended, after the given steps."""
+        self.guards.expect(partial(_repeat_steps, self._getter, steps), value)
+        if value is MISSING:
+            # The function will get an exception, whose class depends on the type of the container.
+            self._outcomes.append([step.container_type.__name__ for step in steps])
+            return
+
+        self._outcomes.append(len(steps))
+        self.values.append(value)
+
+        # Code such as ``models["a"] is default`` can reveal more than the hash of one item covers.
+        # Functions and classes are exempt, because their labels identify them.
+        is_complete = len(steps) == len(route)
+        is_definition = issubclass(type(value), FunctionType | type)
+        identity_matters = is_complete and has_identity(value) and not is_definition
+        if identity_matters or not steps:
+            self.needs_whole_variable = True
 
 
-def _reached(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
+def _repeat_steps(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
     """Repeat recorded item and attribute lookups on ``getter()``, and return the final value.
 
     If a value on the way has changed its class, return a new ``object()``, which matches nothing.
     """
     value = getter()
-    for kind, take, key in steps:
-        if type(value) is not kind:
+    for container_type, accessor, key in steps:
+        if type(value) is not container_type:
             return object()
-        value = take(value, key, MISSING)
+        value = accessor(value, key, MISSING)
     return value
 
 
-def is_plain(value: Any, selector: Selector) -> bool:
+def is_plain_lookup(value: Any, selector: Selector) -> bool:
     """Return whether a lookup just fetches a stored item or attribute, without running code."""
-    if id(value) in CONSTANTS:  # only its whole is known; a part would be checked at each call
-        return False
+    if id(value) in CONSTANTS:
+        return False  # the whole has a known hash, while a part would be checked at each call
     if selector.lookup is Lookup.ATTRIBUTE:
-        return _is_plain_class(type(value)) and _is_stored(value, selector.key)
+        return _is_plain_class(type(value)) and _is_stored_attribute(value, selector.key)
     if type(value) in (list, tuple):
         return selector.lookup is Lookup.SUBSCRIPT
     return type(value) in (dict, OrderedDict)
 
 
-def is_key(value: Any) -> bool:
-    """Return whether an argument cannot change, and is looked up without the user's code."""
+def is_safe_key(value: Any) -> bool:
+    """Return whether a value is immutable, and can be looked up without running the user's code."""
     kind: type = type(value)
-    if kind in _KEYS:
+    if kind in _KEY_TYPES:
         return True
     if kind is tuple:
-        return bool(value) and all(map(is_key, value))  # an empty one stands for a batch's items
-    is_known = issubclass(kind, Enum) or any(derives_from(kind, base) for base in _KEY_BASES)
-    return is_known and not _user_defines(kind, _KEY_METHODS)
+        # An empty tuple is the placeholder for the items of a batch.
+        return bool(value) and all(is_safe_key(item) for item in value)
+
+    is_immutable = issubclass(kind, Enum) or any(derives_from(kind, base) for base in _KEY_BASES)
+    return is_immutable and not _user_defines_any(kind, _KEY_METHODS)
 
 
 def has_identity(value: Any) -> bool:
-    """Return whether code tells the value from a copy, although their fingerprints are equal."""
+    """Return whether code can tell the value from a copy, although their hashes are equal."""
     kind: type = type(value)
     return is_compared_by_identity(kind) and kind not in PRIMITIVES and not issubclass(kind, Enum)
 
 
-def entry_of(route: Route) -> Route:
+def up_to_last_argument(route: Route) -> Route:
     """Cut a chain of lookups after the last one whose key is an argument of the function.
 
     For a parameter ``number``, ``[number].title`` becomes ``[number]``.
     """
-    return route if route[-1].is_variable else entry_of(route[:-1])
+    while not route[-1].is_variable:
+        route = route[:-1]
+    return route
 
 
-def spelled(route: Route) -> str:
-    """Return the route as it is written in Python."""
-    return "".join(
-        lookup.value.format(key if is_variable or lookup is Lookup.ATTRIBUTE else repr(key))
-        for lookup, key, is_variable in route
-    )
+def format_route(route: Route) -> str:
+    """Return a chain of lookups as it is written in Python, such as ``.rates["EU"][year]``."""
+    text = ""
+    for selector in route:
+        is_name = selector.is_variable or selector.lookup is Lookup.ATTRIBUTE
+        key = selector.key if is_name else repr(selector.key)
+        text += selector.lookup.value.format(key)
+    return text
 
 
 def _is_plain_class(kind: type) -> bool:
+    """Return whether a class leaves attribute access and hashing to the default rules."""
     has_plain_bases = all(
         base in _PLAIN_BASES or package_of(base) in _PLAIN_PACKAGES or is_user_code(base)
         for base in kind.__mro__
     )
-    return has_plain_bases and not _user_defines(kind, _HOOKS) and not registered_shape(kind)
+    if not has_plain_bases or _user_defines_any(kind, _ATTRIBUTE_HOOKS):
+        return False
+    return not registered_shape(kind)
 
 
-def _user_defines(kind: type, names: Iterable[str]) -> bool:
+def _user_defines_any(kind: type, names: Iterable[str]) -> bool:
     return any(name in vars(base) and is_user_code(base) for base in kind.__mro__ for name in names)
 
 
-def _is_stored(value: Any, name: str) -> bool:
+def _is_stored_attribute(value: Any, name: str) -> bool:
     """Return whether the object itself holds the attribute, in its dict, a slot or a tuple."""
     kind: type = type(value)
-    member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
-    if type(member) is MemberDescriptorType or type(member).__name__ == "_tuplegetter":
+    class_member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+
+    is_slot = type(class_member) is MemberDescriptorType
+    is_tuple_field = type(class_member).__name__ == "_tuplegetter"
+    if is_slot or is_tuple_field:
         return hasattr(value, name)
-    is_computed = hasattr(type(member), "__get__")
-    return not is_computed and kind.__dictoffset__ != 0 and name in vars(value)
+
+    is_computed = hasattr(type(class_member), "__get__")
+    has_dict = kind.__dictoffset__ != 0
+    return not is_computed and has_dict and name in vars(value)
 
 
-def _element(sequence: Any, index: Any, default: Any) -> Any:
+def _get_element(sequence: Any, index: Any, default: Any) -> Any:
     try:
         return sequence[index]
     except IndexError:

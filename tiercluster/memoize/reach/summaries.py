@@ -1,8 +1,9 @@
-"""What one variable of a large package holds, which the package's source files may not say.
+"""Cheaply hashes one variable of a large package, whose value the source files may not show.
 
-The program may have assigned it, or the package has read it from the environment, or its file was
-edited after the import. A `Summary` goes by the names in the code and reads no instructions. It
-depends on no cached function, so one serves them all until the variable changes.
+The program may have assigned the variable, or the package may have read it from the environment, or
+its file may have been edited after the import. A `Summary` follows the names that occur in code,
+without analyzing instructions. It does not depend on any cached function, so one summary serves
+them all until the variable changes.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache, partial
 from inspect import isclass
-from itertools import accumulate
 from numbers import Number
 from operator import is_
 from pathlib import PurePath
@@ -29,7 +30,7 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze, digest_of
@@ -44,304 +45,87 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
-from .members import is_derived, member_content
-from .packages import Sources, package_with
-from .variables import Global, Guards, cell_content, home_of
+from .guards import Guards
+from .members import is_generated_member, unwrap_descriptor
+from .packages import PackageSources, user_package_of
+from .variables import Global, cell_content, closure_cells, defining_global
 
 MAX_LEVELS: Final = 12  # of the containers, objects and closures that a summary looks into
 MAX_SUMMARIES: Final = 50_000  # that a process remembers
 
 # The last is NetworkX's index of all its functions, which serves only to unpickle them.
-_CACHE = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|MEMO)|_registered_algorithms")
-_COUNTER = re.compile(r"(_\w+_)?_count(er)?")
-_BY_COMPUTED_NAME = frozenset(("getattr", "vars", "__dict__"))
+_CACHE_NAME = re.compile(r"\w*(cache[ds]?|memo)|_\w*(CACHE|MEMO)|_registered_algorithms")
+_COUNTER_NAME = re.compile(r"(_\w+_)?_count(er)?")
+_COMPUTED_ACCESS = frozenset(("getattr", "vars", "__dict__"))
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque, MappingProxyType)
-_PARTS_OF_CALLABLES = ("__module__", "__name__", "__self__", "__wrapped__", "registry")
-_RECORDS = ("Namespace", "SimpleNamespace", "ChainMap", "UserDict", "ConfigParser")
-_NUMBERS = PRIMITIVES - {str}
-_IMPORT = dis.opmap["IMPORT_NAME"]
-
-Binding = tuple[dict[str, Any], str, Any]  # a module's globals, a name, and its value
+_CALLABLE_ATTRIBUTES = ("__module__", "__name__", "__self__", "__wrapped__", "registry")
+_RECORD_CLASSES = ("Namespace", "SimpleNamespace", "ChainMap", "UserDict", "ConfigParser")
+_NON_TEXT_PRIMITIVES = PRIMITIVES - {str}
+_IMPORT_OPCODE = dis.opmap["IMPORT_NAME"]
 
 
+class Binding(NamedTuple):
+    """A global, and the value that it had when it was hashed."""
+
+    namespace: dict[str, Any]
+    name: str
+    value: Any
+
+
+class PossibleImport(NamedTuple):
+    """A module that a function may import, and the names that the function may use in it."""
+
+    module: str
+    names: Collection[str]
+
+
+@dataclass(eq=False)
 class Summary:
-    """The fingerprint of one variable of a large package, and the variables that it refers to.
+    """The hash of one variable of a large package, and the other things that it refers to.
 
     Attributes:
-        digest: The hash of the package's own code and data in it.
-        links: The variables that this code names, by qualified name.
-        imports: The modules that it may import, each with the names that it may use there.
-        computes_imports: It may also import modules by computed names.
-        packages: The user's other packages among the imports.
-        modules: Module names, including those of the libraries that the value holds or imports.
-        others: What has to be read exactly: the user's other code, tables, models and paths.
-        skipped: Caches and libraries' objects, by the name of what holds them.
-        strings: The strings that may name files, which native code opens unseen.
-        words: The attributes and globals of the functions that may use files.
-        bindings: The values of the variables that it has read, by place.
-        guards: While these and the ``bindings`` hold, so does all of the above.
+        digest: The hash of the package's own code and data in the variable.
+        linked_globals: The globals that this code mentions, by qualified name.
+        imports: The modules that this code may import.
+        has_computed_imports: Whether it may also import modules by computed names.
+        imported_user_packages: The user's other packages among the imports.
+        module_names: The modules that the value holds or imports, including those of libraries.
+        exact_values: What has to be hashed in full: the user's other code, tables, models, paths.
+        skipped: Caches and libraries' objects, each with the name of the attribute that holds it.
+        strings: The strings that may name files, which native code could open unobserved.
+        names_read: The attributes and globals that the functions which may use files read.
+        bindings: The globals that were read, by the id of their namespace and their name.
+        guards: Checks for changes inside the value.
+        namespaces: The globals of the modules that are involved.
+        namespace_sizes: How many globals each of those modules had.
     """
 
-    def __init__(self, variable: Global) -> None:
-        self.links: dict[str, Global] = {}
-        self.imports: list[tuple[str, Collection[str]]] = []
-        self.computes_imports = False
-        self.words = set[str]()
-        self.packages = set[str]()
-        self.modules = set[str]()
-        self.others: list[Any] = []
-        self.skipped: list[tuple[str, Any]] = []
-        self.bindings: dict[tuple[int, str], Binding] = {}
-        self.guards = Guards()
-        self._name = variable.qualified
-        self._package = variable.package
-        self._modules = {id(variable.known): variable.known}
-        self._seen: dict[int, tuple[Any, Any]] = {}  # holding a value keeps its id
-        value = self._guarded(variable)
-        self.strings = set() if callable(value) else set(strings_in(value))
-        self.digest = digest_of(self._of(variable.name, value, MAX_LEVELS))
-        self._seen.clear()
-        self._modules |= {id(link.known): link.known for link in self.links.values()}
-        self._sizes = list(map(len, self._modules.values()))
+    digest: bytes = b""
+    linked_globals: dict[str, Global] = field(default_factory=dict)
+    imports: list[PossibleImport] = field(default_factory=list)
+    has_computed_imports: bool = False
+    imported_user_packages: set[str] = field(default_factory=set)
+    module_names: set[str] = field(default_factory=set)
+    exact_values: list[Any] = field(default_factory=list)
+    skipped: list[tuple[str, Any]] = field(default_factory=list)
+    strings: set[str] = field(default_factory=set)
+    names_read: set[str] = field(default_factory=set)
+    bindings: dict[tuple[int, str], Binding] = field(default_factory=dict)
+    guards: Guards = field(default_factory=Guards)
+    namespaces: list[dict[str, Any]] = field(default_factory=list)
+    namespace_sizes: list[int] = field(default_factory=list)
 
     def is_current(self) -> bool:
         """Return whether the variable is unchanged, and the modules it uses have no new globals."""
-        has_same_names = list(map(len, self._modules.values())) == self._sizes
-        return has_same_names and guard_of(self.bindings.values())() and self.guards.hold()
-
-    def _guarded(self, variable: Global) -> Any:
-        value = variable.known.get(variable.name)
-        self.bindings[id(variable.known), variable.name] = variable.known, variable.name, value
-        return value
-
-    def _of(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a value, given the name of the nearest variable or attribute that holds it."""
-        if type(value) in PRIMITIVES:
-            if type(value) is not str or not may_name_file(value):
-                return value
-            self.strings.add(value)
-            return self._other(value) if os_path.isabs(value) else value
-        if not levels or (_is_cache(name) and not callable(value)):
-            self.skipped.append((name, value))
-            return None
-        if id(value) not in self._seen:
-            self._seen[id(value)] = value, "itself"
-            describe = self._collection if type(value) in _COLLECTIONS else self._described
-            self._seen[id(value)] = value, digest_of(describe(name, value, levels - 1))
-        return self._seen[id(value)][1]
-
-    def _other(self, value: Any) -> list[str]:
-        self.others.append(value)
-        return ["other"]
-
-    def _described(self, name: str, value: Any, levels: int) -> Any:
-        kind: Any = type(value)
-        home = home_of(value)
-        if home and home.package == self._package and (linked := home.qualified) != self._name:
-            self._guarded(home)
-            self.links[linked] = home
-            return linked
-        if kind in (property, classmethod, staticmethod):  # a shortcut
-            return [kind.__name__, self._object(name, value, levels)]
-        is_definition = issubclass(kind, (FunctionType, type, ModuleType))
-        package = package_with(value if is_definition else kind)
-        if package not in ("", self._package) or issubclass(kind, (StandsFor, PurePath)):
-            return self._other(value)
-        if not package:
-            self.modules.add(_module_with(value))
-        if issubclass(kind, ModuleType):
-            self._link(globals_in(value) if package else {}, ())
-            return module_name(globals_in(value))
-        if package and _compiles_itself(value):
-            return self._of(name, value.__wrapped__, levels), self._of(name, kind, levels)
-        if kind is FunctionType:
-            return (
-                self._function(value, levels) if package else self._of_library(name, value, levels)
-            )
-        if is_definition and package:
-            return self._class(value, levels)
-        if is_definition:
-            return [str(module_of(value)), value.__qualname__]
-        if library_name(kind) or is_model(kind):
-            return self._other(value)
-        return [self._of(name, kind, levels + 1), self._object(name, value, levels)]
-
-    # --- data -----------------------------------------------------------------------------------
-
-    def _object(self, name: str, value: Any, levels: int) -> Any:
-        kind: Any = type(value)
-        if issubclass(kind, _COLLECTIONS):
-            return self._collection(name, value, levels)
-        if kind is MethodType:
-            return self._of(name, (value.__func__, value.__self__), levels)
-        if kind is partial:
-            return self._of(name, (value.func, value.args, value.keywords), levels)
-        if hasattr(kind, "__get__") and (content := member_content(value)) is not value:
-            return [self._of(name, part, levels) for part in content[1:]]
-        if kind is ContextVar:
-            return self._of_thread(partial(value.get, None))
-        if issubclass(kind, local):
-            return self._of_thread(partial(vars, value))
-        if issubclass(kind, Enum):
-            return self._of(name, value._value_, levels)
-        if kind is re.Pattern:
-            return [value.pattern, value.flags]
-        if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
-            return repr(value)
-        if kind.__name__ in _RECORDS or (package_with(kind) and not _is_immutable(kind)):
-            return self._attributes(value, levels)
-        return self._of_library(name, value, levels)
-
-    def _collection(self, name: str, value: Any, levels: int) -> Any:
-        base: Any = next(kind for kind in _COLLECTIONS if issubclass(type(value), kind))
-        views = [base.keys(value), base.values(value)] if hasattr(base, "keys") else [value]
-        if base not in (tuple, frozenset):
-            for view in views:
-                self.guards.contents(view)
-        rows = zip(*map(list, views), strict=False)
-        entries = [entry for entry in rows if not self._is_overload(*entry)]
-        # A private object's table may be filled from a set, or gain empty rows as it is read.
-        is_unordered = base is dict and self._is_inside_private(name)
-        if is_unordered and type(value) is defaultdict:
-            entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
-        described = [[self._of(name, part, levels) for part in entry] for entry in entries]
-        if is_unordered or base in (set, frozenset):
-            described.sort(key=repr)
-        is_own = type(value) not in _COLLECTIONS and package_with(type(value))
-        return [type(value).__name__, described, is_own and self._attributes(value, levels)]
-
-    def _is_inside_private(self, attribute: str) -> bool:
-        variable = self._name.rpartition(".")[2]
-        return variable.startswith("_") and attribute != variable
-
-    def _is_overload(self, key: Any, *values: Any) -> bool:
-        """Return whether a dict's entry maps a tuple of classes to the package's own function.
-
-        Such entries are skipped: a multiple dispatch table grows as the package imports more of
-        itself.
-        """
-        if type(key) is not tuple or not key or not all(map(isclass, key)):
+        if [len(namespace) for namespace in self.namespaces] != self.namespace_sizes:
             return False
-        is_own = all(package_with(value) == self._package for value in values)
-        return is_own and set(map(package_with, key)) - {""} == {self._package}
+        are_bindings_unchanged = bindings_check(self.bindings.values())
+        return are_bindings_unchanged() and self.guards.all_pass()
 
-    def _attributes(self, value: Any, levels: int) -> Any:
-        held = attributes(value)
-        in_dict = peek_attribute(value, "__dict__", {})
-        self.guards.contents(in_dict.values())
-        for slot in held.keys() - in_dict.keys():
-            self.guards.attribute(value, slot)
-        return self._members(held, levels)
-
-    def _members(self, held: Mapping[str, Any], levels: int) -> Any:
-        """Describe attributes, except for dunder data such as ``__doc__``."""
-        return [
-            (name, value if type(value) in _NUMBERS else self._of(name, value, levels))
-            for name, value in sorted(held.items())
-            if not name.endswith("__") or callable(value) or hasattr(type(value), "__get__")
-        ]
-
-    def _of_thread(self, getter: Callable[[], Any]) -> bytes:
-        """Hash a thread-local or context variable, and register a check for later changes.
-
-        The check compares contents and not identity, since each thread may have its own object.
-        """
-
-        def summary() -> Summary:
-            return Summary(Global({"value": getter()}, "value", self._package))
-
-        first = summary()
-        self.guards.expect(lambda: first._is_like(summary()), value=True)
-        self.links |= first.links
-        self.others += first.others
-        return first.digest
-
-    def _is_like(self, other: Summary) -> bool:
-        return (self.digest, *map(id, self.others)) == (other.digest, *map(id, other.others))
-
-    # --- code -----------------------------------------------------------------------------------
-
-    def _class(self, kind: type, levels: int) -> Any:
-        members = dict(vars(kind))
-        self.guards.contents(vars(kind).values())
-        for name, member in list(members.items()):
-            if _is_bookkeeping(kind, name, member):
-                self.skipped.append((name, members.pop(name)))
-            elif type(member) is str:
-                self.strings.add(member)
-        bases = [self._of("", base, levels) for base in (type(kind), *kind.__bases__)]
-        return [kind.__qualname__, bases, self._members(members, levels)]
-
-    def _of_library(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a library's callable by its name and by what it wraps. Skip all the rest."""
-        self.skipped.append((name, value))
-        if not callable(value):
-            return None
-        parts = [peek_attribute(value, part) for part in _PARTS_OF_CALLABLES]
-        return [self._of(name, part, levels) for part in parts]
-
-    def _function(self, function: FunctionType, levels: int) -> Any:
-        held = vars(function)
-        names = set[str]()
-        known_strings = len(self.strings)
-        outline = self._outline(function.__code__, function.__globals__, names)
-        if len(self.strings) > known_strings or _builds_paths(function, names):
-            code = analyze(function.__code__)
-            self.strings |= code.strings
-            self.words |= code.names_read
-        self._link(function.__globals__, names or {""})
-        self.computes_imports |= not names.isdisjoint(("import_module", "__import__"))
-        if "IPython" in sys.modules:  # whose ``%autoreload`` replaces code in place
-            self.guards.attribute(function, "__code__")
-        parts = dict(held)
-        if held or function.__name__ in names:
-            self.guards.contents(held.values())
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        for name, cell in cells:
-            if name != "__class__":
-                parts[name] = cell_content(cell)
-                self.guards.expect(partial(cell_content, cell), parts[name])
-        if function.__defaults__:
-            parts["defaults"] = self.guards.attribute(function, "__defaults__")
-        if function.__kwdefaults__:
-            parts["keywords"] = function.__kwdefaults__
-        return [outline, parts and self._members(parts, levels)]
-
-    def _outline(self, code: CodeType, known: dict[str, Any], names: set[str]) -> list[Any]:
-        """Describe code and the code nested in it, and collect their ``names``."""
-        names.update(code.co_names)
-        for imported in _modules_in(code):
-            self._note_import(imported, code, known, names)
-        outline: list[Any] = [code.co_code, code.co_names]
-        constants = list(code.co_consts)
-        for constant in constants:  # it grows
-            if type(constant) in PRIMITIVES:
-                outline.append(constant)
-                if type(constant) is str and may_name_file(constant):
-                    self.strings.add(constant)
-            elif type(constant) is CodeType:
-                outline.append(self._outline(constant, known, names))
-            elif type(constant) in (tuple, frozenset):
-                outline.append([len(constant)])
-                constants += constant if type(constant) is tuple else sorted(constant, key=repr)
-            else:
-                outline.append(repr(constant))
-        return outline
-
-    def _link(self, known: dict[str, Any], names: Collection[str]) -> None:
-        self.links.update(named_in(known, names, self.guards))
-
-    def _note_import(
-        self, module: str, code: CodeType, known: dict[str, Any], names: set[str]
-    ) -> None:
-        """Record an import as both absolute and relative, since the name alone does not tell."""
-        parents = accumulate(f"{part}." for part in module_name(known).split("."))
-        self.imports += [(f"{start}{module}".rstrip("."), names) for start in ("", *parents)]
-        package = module.partition(".")[0]
-        self.modules.add(package)
-        is_other = package not in ("", self._package) and _is_users_package(package, *sys.path)
-        if is_other and any(found[:2] == (module, 0) for found in analyze(code).imports):
-            self.packages.add(package)
+    def is_equivalent_to(self, other: Summary) -> bool:
+        own_ids = [id(value) for value in self.exact_values]
+        other_ids = [id(value) for value in other.exact_values]
+        return self.digest == other.digest and own_ids == other_ids
 
 
 _summaries: Recent[tuple[int, str], Summary] = Recent(MAX_SUMMARIES)
@@ -349,81 +133,518 @@ _summaries: Recent[tuple[int, str], Summary] = Recent(MAX_SUMMARIES)
 
 def summary_of(variable: Global) -> Summary:
     """Return the hash and references of a large package's global, cached until it changes."""
-    place = id(variable.known), variable.name  # the summary keeps that id alive
-    summary = _summaries.get(place)
+    cache_key = (id(variable.namespace), variable.name)  # the summary keeps that id valid
+    summary = _summaries.get(cache_key)
     if summary is None or not summary.is_current():
-        _summaries.put(place, summary := Summary(variable))
+        summary = summarize(variable)
+        _summaries.put(cache_key, summary)
     return summary
 
 
-def guard_of(bindings: Collection[Binding]) -> Callable[[], bool]:
-    """Return a test of whether variables keep their values. It is quick for thousands of them."""
-    modules, names, values = zip(*bindings, strict=True)
-    return lambda: all(map(is_, map(dict.get, modules, names), values))
+def summarize(variable: Global) -> Summary:
+    return _Summarizer(variable).run()
 
 
-def imported_by(summary: Summary, sources: Sources, guards: Guards) -> Iterator[tuple[str, Global]]:
-    """Yield the variables that the code gets through imports inside functions.
+def bindings_check(bindings: Collection[Binding]) -> Callable[[], bool]:
+    """Return a function that tells whether all of these globals still have the same values."""
+    namespaces, names, values = zip(*bindings, strict=True)
+    # Hot path: each hit checks thousands of globals, so the loop runs in C.
+    return lambda: all(map(is_, map(dict.get, namespaces, names), values))
 
-    A module that only some calls load is not looked into, or the key would depend on their order.
-    Everything that looks like a setting of the package counts in its place.
+
+class _Summarizer:
+    """Builds the summary of one global.
+
+    The ``_describe`` methods return nested lists to hash. Their ``name`` is that of the nearest
+    variable or attribute that holds the value, and ``levels`` is how much deeper they may look.
     """
-    is_lazy = summary.computes_imports
-    for module, names in summary.imports:
-        is_lazy |= module in sources.lazy
-        if module in sources.steady:
-            loaded = {name for name in names if f"{module}.{name}" not in sources.lazy}
-            is_lazy |= len(loaded) < len(names)
-            yield from named_in(globals_in(sys.modules.get(module)), loaded, guards)
-    if is_lazy:
-        for module, name in sources.settings:
-            yield f"{module}.{name}", Global(globals_in(sys.modules.get(module)), name, module)
 
+    def __init__(self, variable: Global) -> None:
+        self._variable = variable
+        self._package = variable.package
+        self._summary = Summary()
+        self._guards = self._summary.guards
+        self._descriptions: dict[int, Any] = {}  # by the id of the value
+        self._described_values: list[Any] = []  # keeps those ids valid
 
-def named_in(
-    known: dict[str, Any], names: Collection[str], guards: Guards
-) -> Iterator[tuple[str, Global]]:
-    """Yield the globals with these names, also of the user's modules among them.
+    def run(self) -> Summary:
+        """Hash the global, and return the hash with everything that the value refers to."""
+        summary = self._summary
+        value = self._watch_global(self._variable)
+        if not callable(value):
+            summary.strings.update(strings_in(value))
+        summary.digest = digest_of(self._describe(self._variable.name, value, MAX_LEVELS))
 
-    All globals of a module count if the code names none of them, or may compute their names. For a
-    whole package, a computed name stands only for its data.
-    """
-    modules = {id(known)}
-    queue = [(known, not names or "globals" in names)]
-    for inner, is_whole in queue:  # it grows
-        module = module_name(inner)
-        if is_whole:
-            guards.contents(inner)
-        selected = list(inner) if is_whole else inner.keys() & names
-        for name in selected:
-            value = inner.get(name)
-            is_unnamed = bool(names) and name not in names
-            if name.endswith("__") or (is_unnamed and "__path__" in inner and callable(value)):
+        # A new global in any of these modules may be one that the code mentions.
+        involved_globals = [self._variable, *summary.linked_globals.values()]
+        namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
+        summary.namespaces = list(namespaces.values())
+        summary.namespace_sizes = [len(namespace) for namespace in summary.namespaces]
+        return summary
+
+    def _watch_global(self, variable: Global) -> Any:
+        """Return a global's value, and remember it so that an assignment is noticed."""
+        namespace, name, _ = variable
+        value = namespace.get(name)
+        self._summary.bindings[id(namespace), name] = Binding(namespace, name, value)
+        return value
+
+    def _describe(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a value for hashing, given the name of the variable or attribute it is in."""
+        if type(value) in PRIMITIVES:
+            if type(value) is str and may_name_file(value):
+                return self._describe_file_name(value)
+            return value
+
+        is_cache = _is_cache_name(name) and not callable(value)
+        if levels == 0 or is_cache:
+            self._summary.skipped.append((name, value))
+            return None
+
+        if id(value) not in self._descriptions:
+            self._described_values.append(value)
+            self._descriptions[id(value)] = "itself"  # in case the value contains itself
+            if type(value) in _COLLECTIONS:
+                description = self._describe_collection(name, value, levels - 1)
+            else:
+                description = self._describe_code_or_object(name, value, levels - 1)
+            self._descriptions[id(value)] = digest_of(description)
+        return self._descriptions[id(value)]
+
+    def _describe_file_name(self, text: str) -> Any:
+        self._summary.strings.add(text)
+        # An absolute path may differ between checkouts, which only the full hash allows for.
+        return self._leave_to_exact_hash(text) if os_path.isabs(text) else text
+
+    def _leave_to_exact_hash(self, value: Any) -> list[str]:
+        """Have a value hashed in full later, and return the placeholder that stands for it."""
+        self._summary.exact_values.append(value)
+        return ["other"]
+
+    def _describe_code_or_object(self, name: str, value: Any, levels: int) -> Any:
+        """Describe any value that is not a primitive or a built-in collection, for hashing."""
+        if linked_name := self._link_if_other_global(value):
+            return linked_name
+
+        kind: Any = type(value)
+        if kind in (property, classmethod, staticmethod):  # a shortcut for these common cases
+            return [kind.__name__, self._describe_state(name, value, levels)]
+
+        is_definition = issubclass(kind, (FunctionType, type, ModuleType))
+        package = user_package_of(value if is_definition else kind)
+        is_from_other_user_package = package is not None and package != self._package
+        if is_from_other_user_package or issubclass(kind, (StandsFor, PurePath)):
+            return self._leave_to_exact_hash(value)
+
+        if package is None:
+            self._summary.module_names.add(_defining_module_of(value))
+        if issubclass(kind, ModuleType):
+            return self._describe_module(value, is_in_package=package is not None)
+        if package is not None and _rewrites_itself(value):
+            return self._describe(name, value.__wrapped__, levels), self._describe(
+                name, kind, levels
+            )
+        if is_definition:
+            return self._describe_definition(name, value, levels, is_in_package=package is not None)
+        return self._describe_instance(name, value, levels)
+
+    def _link_if_other_global(self, value: Any) -> str | None:
+        """Return the name of a definition that is another global of the package, and link to it.
+
+        Such a function or class gets a summary of its own.
+        """
+        variable = defining_global(value)
+        if variable is None or variable.package != self._package:
+            return None
+        if variable.qualified_name == self._variable.qualified_name:
+            return None
+
+        self._watch_global(variable)
+        self._summary.linked_globals[variable.qualified_name] = variable
+        return variable.qualified_name
+
+    # --- data -----------------------------------------------------------------------------------
+
+    def _describe_instance(self, name: str, value: Any, levels: int) -> Any:
+        kind: Any = type(value)
+        if library_name(kind) or is_model(kind):  # an array, a table or a model
+            return self._leave_to_exact_hash(value)
+        return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
+
+    def _describe_state(self, name: str, value: Any, levels: int) -> Any:
+        """Describe the contents of an object for hashing, without its class."""
+        kind: Any = type(value)
+        if issubclass(kind, _COLLECTIONS):
+            return self._describe_collection(name, value, levels)
+
+        # Objects that wrap functions.
+        if kind is MethodType:
+            return self._describe(name, (value.__func__, value.__self__), levels)
+        if kind is partial:
+            return self._describe(name, (value.func, value.args, value.keywords), levels)
+        if hasattr(kind, "__get__") and (unwrapped := unwrap_descriptor(value)) is not value:
+            _, *functions = unwrapped
+            return [self._describe(name, function, levels) for function in functions]
+
+        # Objects whose contents depend on the thread.
+        if kind is ContextVar:
+            return self._hash_thread_local(partial(value.get, None))
+        if issubclass(kind, local):
+            return self._hash_thread_local(partial(vars, value))
+
+        # Simple values.
+        if issubclass(kind, Enum):
+            return self._describe(name, value._value_, levels)
+        if kind is re.Pattern:
+            return [value.pattern, value.flags]
+        if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
+            return repr(value)
+
+        is_mutable_user_object = user_package_of(kind) and not _is_immutable(kind)
+        if kind.__name__ in _RECORD_CLASSES or is_mutable_user_object:
+            return self._describe_attributes(value, levels)
+        return self._describe_library_object(name, value, levels)
+
+    def _describe_collection(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a built-in collection, or an instance of a subclass of one, for hashing."""
+        kind = type(value)
+        base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(kind, builtin))
+        entries = self._watch_entries(value, base)
+
+        # A dict inside a private object may be filled from a set, or gain empty rows as it is read.
+        is_internal_table = base is dict and self._is_inside_private_global(name)
+        if is_internal_table and kind is defaultdict:
+            entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
+
+        items = [[self._describe(name, part, levels) for part in entry] for entry in entries]
+        if is_internal_table or base in (set, frozenset):
+            items.sort(key=repr)
+
+        # The last element only has to differ between these three cases.
+        if kind in _COLLECTIONS:
+            return [kind.__name__, items, False]
+        if user_package_of(kind) is None:
+            return [kind.__name__, items, ""]
+        return [kind.__name__, items, self._describe_attributes(value, levels)]
+
+    def _watch_entries(self, collection: Any, base: Any) -> list[tuple[Any, ...]]:
+        """Return a mapping's (key, value) pairs, or else one tuple for each item, and watch them.
+
+        ``base`` is the built-in class that the collection is an instance of.
+        """
+        is_mapping = hasattr(base, "keys")
+        views = [base.keys(collection), base.values(collection)] if is_mapping else [collection]
+        if base not in (tuple, frozenset):
+            for view in views:
+                self._guards.watch_contents(view)
+
+        if not is_mapping:
+            return [(item,) for item in list(collection) if not self._is_overload(item)]
+        keys, values = views
+        pairs = zip(list(keys), list(values), strict=False)
+        return [(key, value) for key, value in pairs if not self._is_overload(key, value)]
+
+    def _is_inside_private_global(self, attribute: str) -> bool:
+        global_name = self._variable.qualified_name.rpartition(".")[2]
+        return global_name.startswith("_") and attribute != global_name
+
+    def _is_overload(self, key: Any, *values: Any) -> bool:
+        """Return whether a dict's entry maps a tuple of classes to the package's own function.
+
+        Such entries are skipped, because a multiple dispatch table grows as the package imports
+        more of itself.
+        """
+        is_signature = type(key) is tuple and key and all(isclass(item) for item in key)
+        if not is_signature:
+            return False
+
+        key_packages = {user_package_of(kind) for kind in key} - {None}
+        is_own_function = all(user_package_of(value) == self._package for value in values)
+        return is_own_function and key_packages == {self._package}
+
+    def _describe_attributes(self, value: Any, levels: int) -> Any:
+        """Describe an object's attributes for hashing, and watch them for changes."""
+        all_attributes = attributes(value)
+        instance_dict = peek_attribute(value, "__dict__", {})
+        self._guards.watch_contents(instance_dict.values())
+        for slot in all_attributes.keys() - instance_dict.keys():
+            self._guards.watch_attribute(value, slot)
+        return self._describe_members(all_attributes, levels)
+
+    def _describe_members(self, members: Mapping[str, Any], levels: int) -> Any:
+        """Describe named values for hashing, except for special data such as ``__doc__``."""
+        descriptions = []
+        for name, value in sorted(members.items()):
+            if name.endswith("__") and not (callable(value) or hasattr(type(value), "__get__")):
                 continue
-            if not issubclass(type(value), ModuleType) or not package_with(value):
-                yield f"{module}.{name}", Global(inner, name, module)
-            elif id(held := globals_in(value)) not in modules and not is_unnamed:
-                modules.add(id(held))
-                guards.expect(partial(inner.get, name), value)
-                is_passed = held.keys().isdisjoint(names)
-                queue.append((held, is_passed or not _BY_COMPUTED_NAME.isdisjoint(names)))
+            if type(value) in _NON_TEXT_PRIMITIVES:  # a shortcut
+                descriptions.append((name, value))
+            else:
+                descriptions.append((name, self._describe(name, value, levels)))
+        return descriptions
+
+    def _hash_thread_local(self, getter: Callable[[], Any]) -> bytes:
+        """Hash a thread-local or context variable, and add a check for later changes.
+
+        The check compares contents and not identity, since each thread may have its own object.
+        """
+        package = self._package
+
+        def summarize_current_value() -> Summary:
+            return summarize(Global({"value": getter()}, name="value", module=package))
+
+        initial = summarize_current_value()
+        self._guards.expect(lambda: initial.is_equivalent_to(summarize_current_value()), value=True)
+        self._summary.linked_globals |= initial.linked_globals
+        self._summary.exact_values += initial.exact_values
+        return initial.digest
+
+    def _describe_library_object(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a library's callable by its name and by what it wraps. Skip all the rest."""
+        self._summary.skipped.append((name, value))
+        if not callable(value):
+            return None
+        parts = [peek_attribute(value, attribute) for attribute in _CALLABLE_ATTRIBUTES]
+        return [self._describe(name, part, levels) for part in parts]
+
+    # --- code -----------------------------------------------------------------------------------
+
+    def _describe_module(self, module: ModuleType, *, is_in_package: bool) -> str:
+        if is_in_package:  # a module that is held as a value may be used in any way
+            self._link_globals(globals_in(module), names=())
+        return module_name(globals_in(module))
+
+    def _describe_definition(
+        self, name: str, value: Any, levels: int, *, is_in_package: bool
+    ) -> Any:
+        """Describe a function or class for hashing: the package's in full, a library's by name."""
+        if type(value) is FunctionType:
+            if is_in_package:
+                return self._describe_function(value, levels)
+            return self._describe_library_object(name, value, levels)
+
+        if is_in_package:
+            return self._describe_class(value, levels)
+        return [str(module_of(value)), value.__qualname__]
+
+    def _describe_class(self, kind: type, levels: int) -> Any:
+        """Describe a class for hashing by its name, metaclass, bases and members."""
+        self._guards.watch_contents(vars(kind).values())
+        members = {}
+        for name, member in list(vars(kind).items()):
+            if _is_bookkeeping(kind, name, member):
+                self._summary.skipped.append((name, member))
+                continue
+            members[name] = member
+            if type(member) is str:
+                self._summary.strings.add(member)
+
+        bases = [self._describe("", base, levels) for base in (type(kind), *kind.__bases__)]
+        return [kind.__qualname__, bases, self._describe_members(members, levels)]
+
+    def _describe_function(self, function: FunctionType, levels: int) -> Any:
+        """Describe a function for hashing, and record the globals and files that it may use."""
+        summary = self._summary
+        names = set[str]()
+        string_count = len(summary.strings)
+        code_description = self._describe_code(function.__code__, function.__globals__, names)
+
+        # Only a function that may use files is worth a full analysis of its instructions.
+        has_file_names = len(summary.strings) > string_count
+        if has_file_names or _may_build_paths(function, names):
+            code = analyze(function.__code__)
+            summary.strings |= code.strings
+            summary.names_read |= code.names_read
+
+        if names:
+            self._link_globals(function.__globals__, names)
+        if "import_module" in names or "__import__" in names:
+            summary.has_computed_imports = True
+        if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
+            self._guards.watch_attribute(function, "__code__")
+
+        values = self._watch_function_values(function, names)
+        return [code_description, self._describe_members(values, levels) if values else {}]
+
+    def _watch_function_values(self, function: FunctionType, names: set[str]) -> dict[str, Any]:
+        """Return a function's attributes, closure variables and defaults, and watch them.
+
+        ``names`` holds the names that occur in the function's code.
+        """
+        values = dict(vars(function))
+        may_set_own_attribute = function.__name__ in names
+        if values or may_set_own_attribute:
+            self._guards.watch_contents(vars(function).values())
+
+        for name, cell in closure_cells(function).items():
+            if name != "__class__":  # Python adds that one for `super`
+                values[name] = cell_content(cell)
+                self._guards.expect(partial(cell_content, cell), values[name])
+
+        if function.__defaults__:
+            values["defaults"] = self._guards.watch_attribute(function, "__defaults__")
+        if function.__kwdefaults__:
+            values["keywords"] = function.__kwdefaults__
+        return values
+
+    def _describe_code(
+        self, code: CodeType, namespace: dict[str, Any], names: set[str]
+    ) -> list[Any]:
+        """Describe a code object and those nested in it, and add the names in them to ``names``."""
+        names.update(code.co_names)
+        for module in _imported_modules(code):
+            self._note_import(module, code, namespace, names)
+
+        description: list[Any] = [code.co_code, code.co_names]
+        constants = list(code.co_consts)
+        for constant in constants:  # the loop appends the items of tuples and sets
+            if type(constant) in PRIMITIVES:
+                description.append(constant)
+                if type(constant) is str and may_name_file(constant):
+                    self._summary.strings.add(constant)
+            elif type(constant) is CodeType:
+                description.append(self._describe_code(constant, namespace, names))
+            elif type(constant) is tuple:
+                description.append([len(constant)])
+                constants += constant
+            elif type(constant) is frozenset:
+                description.append([len(constant)])
+                constants += sorted(constant, key=repr)  # its own order depends on the hash seed
+            else:
+                description.append(repr(constant))
+        return description
+
+    def _link_globals(self, namespace: dict[str, Any], names: Collection[str]) -> None:
+        self._summary.linked_globals |= find_globals(namespace, names, self._guards)
+
+    def _note_import(
+        self, module: str, code: CodeType, namespace: dict[str, Any], names: set[str]
+    ) -> None:
+        """Record that code imports a module, whose name is given without any leading dots."""
+        summary = self._summary
+
+        # The import may be absolute, or relative to any enclosing package.
+        own_name_parts = module_name(namespace).split(".")
+        for length in range(len(own_name_parts) + 1):
+            candidate = ".".join([*own_name_parts[:length], module]).rstrip(".")
+            summary.imports.append(PossibleImport(candidate, names))
+
+        package = module.partition(".")[0]
+        summary.module_names.add(package)
+        if not package or package == self._package or not _is_user_package(package, *sys.path):
+            return
+
+        # That is rare, so it is worth a full analysis to confirm that the import is absolute.
+        statements = analyze(code).imports
+        if any(statement.module == module and statement.level == 0 for statement in statements):
+            summary.imported_user_packages.add(package)
+
+
+# --- the globals that code mentions -------------------------------------------------------------
+
+
+def find_imported_globals(
+    summary: Summary, sources: PackageSources, guards: Guards
+) -> dict[str, Global]:
+    """Return the globals that summarized code gets through imports inside its functions.
+
+    A module that only some calls load is not examined, or the key would depend on the order of the
+    calls. All of the package's settings are included in its place.
+    """
+    variables: dict[str, Global] = {}
+    imports_lazy_module = summary.has_computed_imports
+
+    for module, names in summary.imports:
+        if module in sources.lazy_modules:
+            imports_lazy_module = True
+        if module in sources.eager_modules:
+            lazy_submodules = {name for name in names if f"{module}.{name}" in sources.lazy_modules}
+            if lazy_submodules:
+                imports_lazy_module = True
+            namespace = globals_in(sys.modules.get(module))
+            variables |= find_globals(namespace, set(names) - lazy_submodules, guards)
+
+    if imports_lazy_module:
+        for module, name in sources.settings:
+            variables[f"{module}.{name}"] = Global(
+                globals_in(sys.modules.get(module)), name, module
+            )
+    return variables
+
+
+def find_globals(
+    namespace: dict[str, Any], names: Collection[str], guards: Guards
+) -> dict[str, Global]:
+    """Return the globals that code with these names may read, by qualified name.
+
+    If one of them is a user's module, the same names are looked up there too, so that the names
+    "config" and "RATE" find ``config.RATE``. Without any names, all globals are returned.
+    """
+    variables = {}
+    visited_ids = {id(namespace)}
+    queue = deque([(namespace, not names or "globals" in names)])
+
+    while queue:
+        current, may_read_all = queue.popleft()
+        module = module_name(current)
+        for name, value in _readable_globals(current, names, guards, may_read_all=may_read_all):
+            is_user_module = issubclass(type(value), ModuleType) and user_package_of(value)
+            if not is_user_module:
+                variables[f"{module}.{name}"] = Global(current, name, module)
+                continue
+
+            inner = globals_in(value)
+            is_mentioned = not names or name in names
+            if is_mentioned and id(inner) not in visited_ids:
+                visited_ids.add(id(inner))
+                guards.expect(partial(current.get, name), value)
+                queue.append((inner, _may_read_all_of(inner, names)))
+    return variables
+
+
+def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
+    """Return whether code with these names passes a module on, or computes names to read in it."""
+    mentions_no_global = namespace.keys().isdisjoint(names)
+    return mentions_no_global or not _COMPUTED_ACCESS.isdisjoint(names)
+
+
+def _readable_globals(
+    namespace: dict[str, Any], names: Collection[str], guards: Guards, *, may_read_all: bool
+) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each global in one module that code with these names may read."""
+    if may_read_all:
+        guards.watch_contents(namespace)
+        candidates: Collection[str] = list(namespace)
+    else:
+        candidates = namespace.keys() & names
+
+    is_package = "__path__" in namespace
+    for name in candidates:
+        value = namespace.get(name)
+        # A package exports many functions, so a computed name is taken to mean only its data.
+        is_unmentioned_export = is_package and names and name not in names and callable(value)
+        if not name.endswith("__") and not is_unmentioned_export:
+            yield name, value
+
+
+# --- heuristics ---------------------------------------------------------------------------------
 
 
 @lru_cache(MAX_MODULES)
-def _is_cache(name: str) -> bool:
-    return bool(_CACHE.fullmatch(name))
+def _is_cache_name(name: str) -> bool:
+    return bool(_CACHE_NAME.fullmatch(name))
 
 
-def _module_with(value: Any) -> str:
+def _defining_module_of(value: Any) -> str:
     """Return the name of a module, or of the module that defines a value or its class."""
-    if known := globals_in(value):
-        return module_name(known)
-    is_named = issubclass(type(value), (FunctionType, BuiltinFunctionType, type))
-    return str(module_of(value if is_named else type(value)))
+    if namespace := globals_in(value):
+        return module_name(namespace)
+    is_definition = issubclass(type(value), (FunctionType, BuiltinFunctionType, type))
+    return str(module_of(value if is_definition else type(value)))
 
 
-def _compiles_itself(value: Any) -> bool:
-    """Return whether a value is a NetworkX wrapper, which rewrites itself at its first call."""
+def _rewrites_itself(value: Any) -> bool:
+    """Return whether a value is a NetworkX wrapper, which replaces its code at its first call."""
     kind = type(value)
     is_argmap = kind is FunctionType and "__argmap__" in vars(value)
     return is_argmap or kind.__name__ == "_dispatchable"
@@ -432,11 +653,15 @@ def _compiles_itself(value: Any) -> bool:
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
     """Return whether a class member is an instance counter, or derived data such as a hash."""
     if name == "__hash__":  # a generated one may hold a salt of this process
-        return is_derived(kind, name, member)
-    is_plain = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
-    if name.startswith("_") and is_plain:
-        return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER.fullmatch(name))
-    return not is_plain and issubclass(type(member), dict) and _is_immutable(kind)
+        return is_generated_member(kind, name, member)
+
+    if type(member) in PRIMITIVES or type(member) in _COLLECTIONS:
+        if not name.startswith("_"):
+            return False
+        return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER_NAME.fullmatch(name))
+
+    # In a class of immutable objects, a special kind of dict is most likely a cache.
+    return issubclass(type(member), dict) and _is_immutable(kind)
 
 
 def _is_immutable(kind: type) -> bool:
@@ -445,25 +670,35 @@ def _is_immutable(kind: type) -> bool:
 
 
 @lru_cache(MAX_MODULES)
-def _is_users_package(name: str, *search_path: str) -> bool:
+def _is_user_package(name: str, *search_path: str) -> bool:
+    """Cache `is_user_package`, separately for each value of `sys.path`."""
     return is_user_package(name)
 
 
-def _modules_in(code: CodeType) -> Iterator[str]:
+def _imported_modules(code: CodeType) -> Iterator[str]:
     """Yield the module named in each import statement of some code, without leading dots."""
-    operations = code.co_code[::2]
+    # Each instruction is two bytes. Searching them directly is much quicker than using `dis`.
+    opcodes = code.co_code[::2]
     operands = code.co_code[1::2]
-    at = 0
-    while (at := operations.find(_IMPORT, at + 1)) > 0:
-        high = operands[at - 1] if operations[at - 1] == dis.EXTENDED_ARG else 0
-        yield code.co_names[256 * high + operands[at]]
+
+    position = opcodes.find(_IMPORT_OPCODE, 1)
+    while position != -1:
+        name_index = operands[position]
+        if opcodes[position - 1] == dis.EXTENDED_ARG:  # that supplies the operand's high byte
+            name_index += 256 * operands[position - 1]
+        yield code.co_names[name_index]
+        position = opcodes.find(_IMPORT_OPCODE, position + 1)
 
 
-def _builds_paths(function: FunctionType, names: Collection[str]) -> bool:
-    """Return whether a function with these names may make a path of words without a suffix."""
+def _may_build_paths(function: FunctionType, names: Collection[str]) -> bool:
+    """Return whether a function may build a path from strings that do not look like file names.
+
+    ``names`` holds the names that occur in the function's code.
+    """
     if any(name in names for name in ("__file__", "path", "Path")):
         return True
     if any(issubclass(type(function.__globals__.get(name)), PurePath) for name in names):
         return True
-    texts = (text for text in function.__code__.co_consts if type(text) is str)
-    return any(map(os_path.isdir, filter(str.isidentifier, texts)))
+
+    strings = [constant for constant in function.__code__.co_consts if type(constant) is str]
+    return any(text.isidentifier() and os_path.isdir(text) for text in strings)

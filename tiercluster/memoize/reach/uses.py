@@ -1,4 +1,4 @@
-"""What a `Use` of a variable does with its value: reads it, changes it, or looks up more."""
+"""Classifies what code does with a variable: read it, change it, or look up more through it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import inspect
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, CodeAnalysis, Use
+from tiercluster.memoize.code.bytecode import ITEM, Access, CodeAnalysis, Use, analyze
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.cache_attributes import is_written
@@ -21,78 +22,31 @@ from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.memoize.inputs.environment import selects_service
 from tiercluster.values.classes import attributes, derives_from, module_of
 
-from .variables import CONTAINERS, MISSING, Guards
+from .guards import Guards
+from .variables import CONTAINERS, MISSING
 
-_READERS = ("get", "items", "keys", "values", "copy", "index", "count")
-_NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
-_POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
+_READ_ONLY_METHODS = ("get", "items", "keys", "values", "copy", "index", "count")
+_METADATA_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")
+_PLAIN_DATA_MODULES = ("builtins", "types", "argparse")
+_POOL_CLASSES = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
 _WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
-_EVALUATORS = ("globals", "eval", "exec")
+_EVALUATING_BUILTINS = ("globals", "eval", "exec")
 _FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
-_LOADERS = frozenset(
+_IMPORTING_NAMES = frozenset(
     (
-        *("import_module", "run_path", "run_module", "reload", "spec_from_file_location"),
-        *("pydoc", "resolve_name", "import_string", "load_module", "entry_points", "instantiate"),
+        "entry_points",
+        "import_module",
+        "import_string",
+        "instantiate",
+        "load_module",
+        "pydoc",
+        "reload",
+        "resolve_name",
+        "run_module",
+        "run_path",
+        "spec_from_file_location",
     )
 )
-
-
-def leads_to_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
-    """Return whether a chain of attributes of a library leads to input of the program.
-
-    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function or
-    mock that the user has patched in. Unlike the rest of a library, these must be hashed by value.
-    The ``guards`` are made to notice a later patch.
-    """
-    if not path or not issubclass(type(module), ModuleType):
-        return False
-    if module is sys:
-        return path[0] == "argv"
-    found: Any = globals_in(module).get(path[0])
-    if callable(found) and module not in (os, os.path):  # each miss replaces functions of these
-        guards.expect(partial(globals_in(module).get, path[0]), found)
-    if issubclass(type(found), FunctionType | type) and is_user_code(found):
-        return True
-    if derives_from(type(found), "unittest.mock:NonCallableMock"):
-        return True
-    if issubclass(type(found), ModuleType | type):
-        return leads_to_input(found, path[1:], guards)
-    return is_proxy(type(found))
-
-
-def settings_of(module: Any) -> tuple[str, ...]:
-    """Return a library's variables that choose a service or account, like ``openai.base_url``."""
-    known = globals_in(module)
-    if not known or is_user_code(module) or known.get("__name__") in sys.stdlib_module_names:
-        return ()
-    return _settings_among(tuple(known))
-
-
-@lru_cache(MAX_MODULES)
-def _settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
-    public = (name for name in names if name.islower() and not name.startswith("_"))
-    return tuple(name for name in public if selects_service(name) or is_secret(name, "any value"))
-
-
-def is_lookup(value: Any, use: Use) -> bool:
-    """Return whether a use finds code or variables by a computed name, as `eval` does."""
-    if value is sys:
-        return use.path[:2] in (("modules", ITEM), ("modules", "get"))
-    return value is MISSING and use.name in _EVALUATORS
-
-
-def is_import(value: Any, use: Use) -> bool:
-    """Return whether a use gets a module by a computed name, as `import_module` does."""
-    if type(value) in (ModuleType, FunctionType):
-        names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
-        return not _LOADERS.isdisjoint(names) and not is_user_code(value)
-    return value is MISSING and use.name == "__import__"
-
-
-def reads_frames(code: CodeAnalysis) -> bool:
-    """Return whether code can get to variables that only other functions name."""
-    evaluates = any(use.is_global and use.name in _EVALUATORS for use in code.uses)
-    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.names_read)
 
 
 def static_attribute(value: Any, path: Sequence[str]) -> Any:
@@ -102,78 +56,218 @@ def static_attribute(value: Any, path: Sequence[str]) -> Any:
     return value
 
 
-def handed_on(value: Any, use: Use) -> Iterator[str]:
-    """Yield the attributes of a progress bar or a pool that can affect a result.
+def first_member_of(use: Use) -> str:
+    """Return the attribute or `ITEM` that a use accesses first; empty for the variable itself."""
+    return use.path[0] if use.path else use.target
+
+
+# --- inputs that libraries hold -----------------------------------------------------------------
+
+
+def leads_to_program_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
+    """Return whether a chain of attributes of a library leads to an input of the program.
+
+    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function or
+    mock that the user has patched in. Unlike the rest of a library, these must be hashed by value.
+    Checks that notice a later patch are added to ``guards``.
+    """
+    if not path or not issubclass(type(module), ModuleType):
+        return False
+    if module is sys:
+        return path[0] == "argv"
+
+    namespace = globals_in(module)
+    attribute: Any = namespace.get(path[0])
+    kind = type(attribute)
+    # We patch the functions of `os` ourselves during each run, to see which files it reads.
+    if callable(attribute) and module not in (os, os.path):
+        guards.expect(partial(namespace.get, path[0]), attribute)
+
+    is_user_patch = issubclass(kind, FunctionType | type) and is_user_code(attribute)
+    if is_user_patch or derives_from(kind, "unittest.mock:NonCallableMock"):
+        return True
+    if issubclass(kind, ModuleType | type):
+        return leads_to_program_input(attribute, path[1:], guards)
+    return is_proxy(kind)
+
+
+def service_settings_of(module: Any) -> tuple[str, ...]:
+    """Return a library's variables that choose a service or account, like ``openai.base_url``."""
+    namespace = globals_in(module)
+    if not namespace or is_user_code(module):
+        return ()
+    if namespace.get("__name__") in sys.stdlib_module_names:
+        return ()
+    return _service_settings_among(tuple(namespace))
+
+
+@lru_cache(MAX_MODULES)
+def _service_settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
+    public = [name for name in names if name.islower() and not name.startswith("_")]
+    return tuple(name for name in public if selects_service(name) or is_secret(name, "any value"))
+
+
+def input_attributes_of(value: Any, use: Use) -> list[str]:
+    """Return the attributes of a progress bar or a pool that can affect a result.
 
     These are the bar's iterable and the workers' initializer. The rest of such objects is not
     hashed.
     """
+    names = []
     if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
-        yield "iterable"
-    if any(derives_from(type(value), pool) for pool in _POOLS):
+        names.append("iterable")
+
+    if any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES):
         if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
-            yield from ("_initializer", "_initargs")
+            names += ["_initializer", "_initargs"]
         else:
-            yield _WORKER_CONTEXT
+            names.append(_WORKER_CONTEXT)
+    return names
 
 
-def written_parts(code: CodeAnalysis, closure: Mapping[str, Any]) -> dict[str, set[str]]:
-    """Return the attributes that a library's function changes, by the name of their variable.
-
-    `ITEM` stands for an item, and "" for the variable itself.
-
-    Functions, cached functions and clients are not listed, and so are hashed whole. Their
-    attributes would lack the code, or lead to connections, which differ in each process.
-    """
-    parts = {name: {""} for name in code.rebound}
-    for use in code.uses:
-        part = (*use.path, use.target)[0]
-        is_whole = issubclass(type(closure.get(use.name)), FunctionType | StandsFor)
-        if not (use.is_global or is_whole or part in _NAMES) and may_change({}, use):
-            parts.setdefault(use.name, set()).add(part)
-    return parts
+# --- computed names -----------------------------------------------------------------------------
 
 
-def options_in(value: Any, written: Collection[str]) -> list[str]:
-    """Return the attributes of a decorator's object that the library never changes.
-
-    A memo or a counter changes as a whole, and so has none.
-    """
-    kind = type(value)
-    is_whole = "" in written or ITEM in written or issubclass(kind, Collection)
-    names = () if is_whole else attributes(value)
-    return [name for name in names if name not in written and not is_written(kind, name)]
+def is_computed_lookup(value: Any, use: Use) -> bool:
+    """Return whether a use finds code or variables by a computed name, as `eval` does."""
+    if value is sys:
+        return use.path[:2] in (("modules", ITEM), ("modules", "get"))
+    is_builtin = value is MISSING
+    return is_builtin and use.name in _EVALUATING_BUILTINS
 
 
-def only_records(value: Any, use: Use) -> bool:
+def is_computed_import(value: Any, use: Use) -> bool:
+    """Return whether a use gets a module by a computed name, as `import_module` does."""
+    if type(value) is ModuleType:
+        names = [value.__name__, *use.path]
+    elif type(value) is FunctionType:
+        names = [value.__module__, value.__name__, *use.path]
+    else:
+        is_builtin = value is MISSING
+        return is_builtin and use.name == "__import__"
+
+    return not _IMPORTING_NAMES.isdisjoint(names) and not is_user_code(value)
+
+
+def can_read_any_variable(code: CodeAnalysis) -> bool:
+    """Return whether code can get to variables that it does not name, as `eval` can."""
+    evaluates = any(use.is_global and use.name in _EVALUATING_BUILTINS for use in code.uses)
+    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.names_read)
+
+
+# --- writes -------------------------------------------------------------------------------------
+
+
+def is_write_only(value: Any, use: Use) -> bool:
     """Return whether a use only writes to a value, like ``calls += 1`` or ``calls.append(x)``."""
     if use.access is Access.WRITE:
         return True
     if not use.path or use.path[-1] not in RECORDERS:
         return False
-    if use.path[:-1] == (ITEM,) and type(value) in (dict, defaultdict):
+
+    # A method such as ``append`` is known to return nothing only on the built-in containers.
+    path_to_receiver = use.path[:-1]
+    if path_to_receiver == (ITEM,) and type(value) in (dict, defaultdict):
+        # In ``calls[name].append(x)``, any value of the dict may be the receiver.
         return CONTAINERS.issuperset(map(type, list(value.values())))
-    return type(static_attribute(value, use.path[:-1])) in CONTAINERS
+    return type(static_attribute(value, path_to_receiver)) in CONTAINERS
 
 
 def may_change(value: Any, use: Use) -> bool:
     """Return whether a use writes to a value, or runs a method that might."""
-    if use.access is Access.WRITE or type(value) is defaultdict:
+    if use.access is Access.WRITE:
         return True
-    kind = type(value)
-    if not use.path:  # it is called or passed on; a model or a frame is often changed that way
-        is_stateful = not (
-            module_of(kind) in ("builtins", "types", "argparse") or is_user_code(kind)
-        )
-        return (is_stateful or callable(value)) and not issubclass(kind, FunctionType | type)
-    if use.path[-1] in (ITEM, *_READERS) and kind in CONTAINERS:
+    if type(value) is defaultdict:  # even reading it may add an item
+        return True
+    if not use.path:
+        return _may_change_when_called_or_passed(value)
+
+    last_member = use.path[-1]
+    if type(value) in CONTAINERS and last_member in (ITEM, *_READ_ONLY_METHODS):
         return False
-    members = [
-        static_attribute(type(static_attribute(value, use.path[:at])), (name,))
-        for at, name in enumerate(use.path)
+    # In ``models[name].fit``, the class of the item is unknown.
+    uses_member_of_item = ITEM in use.path and last_member != ITEM
+    return uses_member_of_item or _passes_through_method(value, use.path)
+
+
+def _may_change_when_called_or_passed(value: Any) -> bool:
+    """Return whether a value is like a model or a data frame, which a call often changes."""
+    kind = type(value)
+    if issubclass(kind, FunctionType | type):
+        return False
+    is_library_object = module_of(kind) not in _PLAIN_DATA_MODULES and not is_user_code(kind)
+    return is_library_object or callable(value)
+
+
+def _passes_through_method(value: Any, path: Sequence[str]) -> bool:
+    """Return whether any attribute in a chain such as ``a.b.c`` is a method or a property."""
+    for name in path:
+        class_member = static_attribute(type(value), (name,))
+        is_slot = type(class_member) is MemberDescriptorType
+        if hasattr(type(class_member), "__get__") and not is_slot:
+            return True
+        value = static_attribute(value, (name,))
+    return False
+
+
+def log_parameters(function: Any) -> frozenset[str]:
+    """Return the names of a function's variables that it only uses to open files for appending."""
+    if not isinstance(function, FunctionType):
+        return frozenset()
+    local_uses = [use for use in analyze(function.__code__).uses if not use.is_global]
+    used_otherwise = {use.name for use in local_uses if use.access is not Access.LOG}
+    return frozenset(use.name for use in local_uses) - used_otherwise
+
+
+# --- the state of a library's decorator ---------------------------------------------------------
+
+
+@dataclass
+class WrittenParts:
+    """The parts of one variable that a function may change.
+
+    Attributes:
+        is_whole: Whether it changes the variable itself, or its items.
+        attributes: The attributes that it changes.
+    """
+
+    is_whole: bool = False
+    attributes: set[str] = field(default_factory=set)
+
+
+def written_closure_parts(
+    code: CodeAnalysis, closure: Mapping[str, Any]
+) -> dict[str, WrittenParts]:
+    """Return which parts of its closure variables a library's function may change, by variable."""
+    written = {name: WrittenParts(is_whole=True) for name in code.rebound}
+
+    for use in code.uses:
+        member = first_member_of(use)
+        if use.is_global or member in _METADATA_ATTRIBUTES:
+            continue
+        # Functions and clients must be hashed whole. Their attributes would lack the code, or lead
+        # to connections, which differ in each process.
+        if issubclass(type(closure.get(use.name)), FunctionType | StandsFor):
+            continue
+        # Judge the use as if the variable held a dict, whatever it holds at the moment.
+        if not may_change({}, use):
+            continue
+
+        parts = written.setdefault(use.name, WrittenParts())
+        if not member or member == ITEM:
+            parts.is_whole = True
+        else:
+            parts.attributes.add(member)
+    return written
+
+
+def fixed_attributes_of(value: Any, written: WrittenParts) -> list[str]:
+    """Return the attributes of a decorator's object that the library never changes."""
+    kind = type(value)
+    if written.is_whole or issubclass(kind, Collection):
+        return []  # a memo or a counter changes as a whole
+    return [
+        name
+        for name in attributes(value)
+        if name not in written.attributes and not is_written(kind, name)
     ]
-    is_nested = ITEM in use.path[:-1] and use.path[-1] != ITEM
-    return is_nested or any(
-        hasattr(type(member), "__get__") and type(member) is not MemberDescriptorType
-        for member in members
-    )

@@ -1,0 +1,277 @@
+"""Hashes the arguments of a call for its cache key, and checks that its run leaves them alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from inspect import Parameter
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.hashing.changes import (
+    Fingerprint,
+    advice_for_change,
+    is_mutated,
+    lazy_loads_in,
+    remember_fills,
+)
+from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.reach.messages import unnoticed_store
+from tiercluster.memoize.reach.reach import Reach
+from tiercluster.memoize.reach.uses import log_parameters
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import os_path
+from tiercluster.values.classes import module_of
+
+from .arguments import Argument, ClassOf, seed_parameters
+from .call import Call, HashedArguments
+from .errors import ChangedArgument, NoKey, listed
+from .key_settings import KeySettings
+
+MAX_ARGUMENT_SYMBOLS: Final = 4096  # that a process keeps for reuse
+
+_CHANGED = "has changed its argument {}, which a hit would not do, so its result is not stored"
+_UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
+_NO_FINGERPRINT = Fingerprint(b"", b"")
+
+
+@lru_cache(MAX_ARGUMENT_SYMBOLS)  # each hit needs one for each argument
+def argument_symbol(name: str) -> Symbol:
+    return Symbol(SymbolKind.ARGUMENT, name)
+
+
+class _RehashedArgument(NamedTuple):
+    """An argument's fingerprints from before and after a run."""
+
+    name: str
+    before: Fingerprint
+    after: Fingerprint
+
+
+class ArgumentHasher:
+    """Hashes the arguments of one cached function."""
+
+    def __init__(self, settings: KeySettings) -> None:
+        self._settings = settings
+        self._tracking = settings.tracking
+
+        undecorated = innermost(settings.function)
+        self._log_parameters = log_parameters(undecorated)
+        self._seed_parameters = seed_parameters(undecorated) - settings.tracking.untracked
+
+    def hash_arguments(
+        self, call: Call, reach: Reach | None
+    ) -> tuple[dict[Symbol, bytes], Mapping[Symbol, Any]]:
+        """Hash a call's arguments, and store the hashes and the resulting key prefix in the call.
+
+        Args:
+            call: The call to fill in.
+            reach: The function's code and variables; None if only the key prefix is wanted.
+
+        Returns:
+            The call's ``inputs``, and the classes and functions in its arguments.
+        """
+        description = self.new_description()
+        call.arguments = self._settings.parameters.arguments(call.args, call.kwargs)
+        inputs: dict[Symbol, bytes] = {}
+        mutable_arguments = []
+        prefix_parts = []
+
+        for argument in call.arguments:
+            fingerprint = self.fingerprint(argument, description, reach)
+            if fingerprint.refusal and reach is not None:
+                raise self.no_key_error(argument, fingerprint.refusal)
+            inputs[argument_symbol(argument.name)] = fingerprint.digest
+
+            if type(argument.value) not in PRIMITIVES:
+                mutable_arguments.append((argument, fingerprint))
+                if description.has_store:
+                    description.has_store = False  # reset it for the next argument
+                    self._warn_of_data_store(argument.name)
+            elif argument.value is None and reach is not None:
+                self._warn_if_seed(argument.name)
+
+            # `invalidate` finds results by their prefix. That must work after a default is edited,
+            # and whatever an object has cached internally, so the prefix omits both.
+            if argument.default is Parameter.empty or not self._is_default(argument, fingerprint):
+                prefix_parts.append((argument.slot, fingerprint.core_digest))
+
+        call.group = self.key_prefix(prefix_parts)
+        call.inputs = inputs
+        call.hashed = [mutable_arguments]
+        call.paths = description.paths
+        call.has_tensors = description.has_tensors
+        return inputs, description.definitions
+
+    def key_prefix(self, parts: Sequence[object]) -> str:
+        """Return the function's name and a hash of ``parts``, as in "shop.price:{3f...}"."""
+        return f"{self._settings.prefix}{{{digest_of(parts).hex()}}}"
+
+    def new_description(self) -> Description:
+        """Return a new object that hashes values by this function's options."""
+        settings = self._settings
+        description = Description(Labels(), settings.tracking.hash_by, settings.checkout)
+        description.scope = settings.scope
+        return description
+
+    def fingerprint(
+        self, argument: Argument, description: Description, reach: Reach | None = None
+    ) -> Fingerprint:
+        """Hash one argument, and collect the code and paths in it in ``description``.
+
+        Args:
+            argument: The argument.
+            description: The object that does the hashing.
+            reach: The function's code and variables, if unhashable defaults should be reported.
+
+        Raises:
+            NoKey: The argument cannot be hashed.
+        """
+        value = argument.value
+        if type(value) is ClassOf:
+            digest = digest_of(description.describe_any_class(value.kind))
+            return Fingerprint(digest, digest)
+
+        earlier_path_count = len(description.paths)
+        try:
+            return description.fingerprint_argument(value)
+        except TypeError as error:
+            if value is not argument.default:
+                raise self.no_key_error(argument, error) from error
+            # Defaults are also hashed with the function's code, as far as that is possible.
+            if reach is not None:
+                self._report_unhashable_default(argument, reach, error)
+            return _NO_FINGERPRINT
+        finally:
+            if argument.name in self._log_parameters:
+                # The function only appends to these files, so they are not inputs.
+                del description.paths[earlier_path_count:]
+
+    def _report_unhashable_default(
+        self, argument: Argument, reach: Reach, error: TypeError
+    ) -> None:
+        """Warn if a call uses a default that the key covers only in part, or refuse the call."""
+        warning = reach.warnings.unhashable_defaults.get(argument.name)
+        if warning is None:
+            return
+
+        # The default may be all that distinguishes the functions that one factory has made.
+        is_from_factory = "<" in self._settings.name  # as in ``make.<locals>.price``
+        if is_from_factory:
+            raise self.no_key_error(argument, error) from error
+        self._settings.caveats.add(warning)
+
+    def _is_default(self, argument: Argument, fingerprint: Fingerprint) -> bool:
+        """Return whether an argument is equal to the default of its parameter."""
+        if argument.value is argument.default:
+            return True
+        if type(argument.value) is not type(argument.default):
+            return False
+
+        try:
+            default_fingerprint = self.new_description().fingerprint_argument(argument.default)
+        except TypeError:
+            return False
+        return default_fingerprint.core_digest == fingerprint.core_digest
+
+    def no_key_error(self, argument: Argument, reason: object) -> NoKey:
+        """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
+        kind = type(argument.value)
+        # If a list cannot be hashed, the rule is needed for the class of an item, not for `list`.
+        class_to_list = "its class" if module_of(kind) == "builtins" else kind.__name__
+        first_line = str(reason).partition("\n")[0]
+        return NoKey(
+            self._settings.name,
+            f"its argument {argument.name!r} has no key",
+            f" ({first_line}). Identify it by hash_by={{{class_to_list}: a function}} or "
+            "__cache_key__, or, only if the result does not depend on it, pass "
+            f"ignore=[{argument.name!r}]",
+        )
+
+    def _warn_if_seed(self, parameter: str) -> None:
+        if parameter in self._seed_parameters:
+            self._settings.caveats.add(
+                Caveat(_UNSEEDED, repr(parameter), "Pass a number", parameter)
+            )
+
+    def _warn_of_data_store(self, parameter: str) -> None:
+        if self._tracking.depends_on is None and parameter not in self._tracking.untracked:
+            self._settings.caveats.add(unnoticed_store(argument_symbol(parameter), parameter))
+
+    def excluded_paths(self, call: Call) -> tuple[str, ...]:
+        """Return the path arguments that ``ignore`` or ``hash_by`` covers, with final slashes.
+
+        The files at and below these paths are not inputs.
+        """
+        tracking = self._tracking
+        if not tracking.ignored and not tracking.hash_by:
+            return ()
+
+        paths = []
+        for name, value in self._settings.parameters.by_name(call.args, call.kwargs).items():
+            # Excluding the current directory would hide nearly every file.
+            may_be_path = issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
+            if not may_be_path:
+                continue
+            if name in tracking.ignored or issubclass(type(value), tuple(tracking.hash_by)):
+                paths.append(f"{os_path.abspath(value)}/")
+        return tuple(paths)
+
+    # --- after the function has run -------------------------------------------------------------
+
+    def check_unchanged(self, call: Call) -> None:
+        """Hash the arguments again after a run, to check that the function has not changed them.
+
+        A hit would not repeat such a change, so the program would continue with different data.
+
+        Raises:
+            ChangedArgument: An argument is no longer as the key describes it.
+        """
+        arguments = [argument for hashed in call.hashed for argument in self._rehash(call, hashed)]
+        if not arguments:
+            return
+
+        code = getattr(innermost(self._settings.function), "__code__", None)
+        assigned_attributes = analyze(code).assigned if code else ()
+        advice_by_name = {
+            name: advice_for_change(before, after)
+            for name, before, after in arguments
+            if is_mutated(before, after, assigned_attributes)
+        }
+        if advice_by_name:
+            raise self._report_changed(advice_by_name)
+
+        # The run may have filled caches inside the arguments. That must not change their keys.
+        for argument in arguments:
+            remember_fills(argument.before, argument.after)
+        call.loads = [load for argument in arguments for load in lazy_loads_in(argument.after)]
+
+    def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
+        """Yield each argument's name with its fingerprints from before and after the run.
+
+        Default values are skipped, because they are checked with the function's code and globals.
+        """
+        description = self.new_description()
+        for argument, before in hashed:
+            try:
+                after = self.fingerprint(argument, description)
+            except NoKey:
+                after = _NO_FINGERPRINT  # this differs from ``before``, so it is seen as a change
+            if argument.value is not argument.default:
+                yield _RehashedArgument(argument.name, before, after)
+
+        call.modules |= description.modules
+
+    def _report_changed(self, advice_by_name: Mapping[str, str]) -> ChangedArgument:
+        """Warn about each argument that the function has changed, and return the error to raise."""
+        for name, advice in advice_by_name.items():
+            remedy = f"Change a copy and return that. {advice}"
+            self._settings.caveats.add(Caveat(_CHANGED, repr(name), remedy))
+
+        quoted_names = [repr(name) for name in advice_by_name]
+        return ChangedArgument(f"it has changed its argument {listed(quoted_names)}")

@@ -1,0 +1,168 @@
+"""One call of a cached function, with everything that its cache key is made of."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import copy
+from types import MappingProxyType
+from typing import Any
+
+from tiercluster.common.clock import monotonic
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.hashing.changes import Fill, Fingerprint
+from tiercluster.memoize.reach.reach import Reach
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.values.keys import Key
+
+from .arguments import Argument
+
+# Arguments that were hashed together, in that order, each with its fingerprint.
+HashedArguments = Sequence[tuple[Argument, Fingerprint]]
+
+
+class Call:
+    """One call of a cached function, and what its key is made of.
+
+    With a custom key, only ``args``, ``kwargs`` and ``key`` are set.
+
+    Attributes:
+        key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
+        group: The start of the key, which depends only on the function's name and arguments.
+        version: The part of the key that stands for the function's code and globals.
+        variant: The key's last digit. It lets a call keep several results, computed from different
+            files or environment variables (`calls/variants.py`).
+        inputs: The hashes of the arguments and of the external inputs.
+        arguments: The arguments that the key covers.
+        hashed: The mutable arguments with their fingerprints, to be compared after the run. In a
+            batch, each item has a list of its own.
+        paths: The file paths found in the arguments.
+        has_tensors: Whether the arguments hold PyTorch tensors.
+        reaches: The code and variables in the key: first the function's, then the parts of
+            variables that arguments select, then those of classes and functions in the arguments.
+        files: The hash of each file in the key, by path.
+        absent: The paths in the key that do not exist.
+        is_watched: Whether a run records the files and environment variables that it uses.
+        has_unusable: Whether the call has missed although it has stored variants.
+        reaches_after: The function's code and variables after the run, if those have changed.
+        modules: The modules that define the objects in the arguments. Set after the run.
+        loads: What the run has loaded on first use into the arguments.
+        run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
+        check_s: The processor time spent on deriving the key and checking the recorded inputs.
+        files_s: The part of ``check_s`` that was spent on files.
+        checked_at: The monotonic time at which the key was ready, or the files were checked.
+    """
+
+    # The defaults are class attributes, so that creating a call costs a hit as little as possible.
+    group = ""
+    version = ""
+    variant = 0
+    inputs: Mapping[Symbol, bytes] = MappingProxyType({})
+
+    arguments: Sequence[Argument] = ()
+    hashed: Sequence[HashedArguments] = ()
+    paths: Sequence[str] = ()
+    has_tensors = False
+
+    reaches: Sequence[Reach] = ()
+    files: Mapping[str, bytes] = MappingProxyType({})
+    absent: Sequence[str] = ()
+    is_watched = True
+    has_unusable = False
+
+    reaches_after: Sequence[Reach] = ()
+    modules: frozenset[str] = frozenset()
+    loads: Sequence[Fill] = ()
+    run_times: tuple[float, float | None] | None = None
+
+    check_s = 0.0
+    files_s = 0.0
+    checked_at = 0.0
+
+    def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
+        self.args = args
+        self.kwargs = kwargs
+        self.key = key
+
+    @property
+    def own_reaches(self) -> list[Reach]:
+        """The code and variables that the function refers to, without code passed in arguments."""
+        return [reach for reach in self.reaches if not reach.origin.is_argument]
+
+    @property
+    def keyed_paths(self) -> tuple[str, ...]:
+        """The paths in the key, whether or not there is a file."""
+        return (*self.files, *self.absent)
+
+    @property
+    def secrets(self) -> dict[str, str]:
+        """The credentials in the variables and arguments that the key leaves out, by name."""
+        secrets: dict[str, str] = {}
+        for hashed_arguments in self.hashed:
+            for _, fingerprint in hashed_arguments:
+                secrets.update(fingerprint.secrets)
+        for reach in self.reaches:
+            secrets.update(reach.secrets)
+        return secrets
+
+    @property
+    def awaited_modules(self) -> set[str]:
+        """The user's modules that the call may import, and that are not loaded yet.
+
+        The set is empty if importing them before the function runs would be unsafe.
+        """
+        modules = {module for reach in self.reaches for module in reach.imports.modules}
+        if modules and any(reach.may_affect_imports for reach in self.reaches):
+            return set()
+        return modules
+
+    @property
+    def computed_imports(self) -> list[Caveat]:
+        """A warning for each place where the code imports a module by a computed name."""
+        return [warning for reach in self.reaches for warning in reach.warnings.computed_imports]
+
+    @property
+    def uses_tensors(self) -> bool:
+        """Whether the arguments, or the variables that the code reads, hold PyTorch tensors."""
+        for reach in self.reaches:  # hot path: a generator would slow each hit down
+            if reach.has_tensors:
+                return True
+        return self.has_tensors
+
+    @property
+    def has_external_inputs(self) -> bool:
+        """Whether the key depends on files, or on anything in ``depends_on``."""
+        for reach in self.reaches:  # hot path: a generator would slow each hit down
+            if reach.files.paths or reach.dependencies:
+                return True
+        return bool(self.paths)
+
+    def has_source_of(self, package: str) -> bool:
+        """Return whether the key covers all files of a package, as it does for a large one."""
+        symbol = Symbol(SymbolKind.PACKAGE_SOURCE, package)
+        return any(symbol in reach.symbols for reach in self.reaches)
+
+    def add_file_time(self, seconds: float) -> None:
+        self.check_s += seconds
+        self.files_s += seconds
+        self.checked_at = monotonic()
+
+    def including(self, items: Sequence[Call]) -> Call:
+        """Return a copy that also has the arguments, code and files of these items of a batch."""
+        calls = [self, *items]
+        combined = copy(self)
+
+        # An item's first argument is the item itself. Its other arguments are those of this call.
+        item_arguments = [item.arguments[0] for item in items if item.arguments]
+        combined.arguments = [*self.arguments, *item_arguments]
+        combined.hashed = [hashed for call in calls for hashed in call.hashed]
+
+        all_reaches = [reach for call in calls for reach in call.reaches]
+        combined.reaches = list(dict.fromkeys(all_reaches))  # without duplicates
+
+        combined.paths = [path for call in calls for path in call.paths]
+        combined.absent = [path for call in calls for path in call.absent]
+        # If a file was hashed more than once, keep the earliest hash.
+        combined.files = {
+            path: digest for call in reversed(calls) for path, digest in call.files.items()
+        }
+        return combined

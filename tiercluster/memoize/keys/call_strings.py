@@ -1,0 +1,51 @@
+"""Collects the strings in a call's code and arguments, which suggest what files it may read."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tiercluster.memoize.code.origins import directories_of, innermost
+from tiercluster.memoize.inputs.named_files import CallStrings
+from tiercluster.memoize.inputs.value_strings import strings_in
+
+from .call import Call
+
+
+def collect_call_strings(
+    function: Callable[..., Any], call: Call, extra_values: Sequence[Any]
+) -> CallStrings:
+    """Collect the strings and paths in a call's code and arguments that may name files.
+
+    Args:
+        function: The user's function.
+        call: The call.
+        extra_values: Further values to search, such as the items of a batch.
+    """
+    reaches = call.reaches
+    code_strings = {text for reach in reaches for text in reach.files.strings}
+
+    directories = {path for reach in reaches for path in reach.files.module_directories}
+    for package in code_strings & sys.modules.keys():  # as in `importlib.resources.files("shop")`
+        directories.update(directories_of(package))
+
+    # A path such as "~/data/*.csv" does not exist, but the code that reads it will expand it.
+    patterns = {path for path in call.absent if "*" in path or path.startswith("~")}
+    passed_values = (*extra_values, *(argument.value for argument in call.arguments))
+
+    return CallStrings(
+        codes=[reached.__code__ for reach in reaches for reached in reach.definitions.functions],
+        libraries={name for reach in reaches for name in reach.names.identifiers},
+        identifiers={name for reach in reaches for name in reach.names.read},
+        code_strings=code_strings | patterns,
+        function_code=getattr(innermost(function), "__code__", None),
+        arguments={argument.name: argument.value for argument in call.arguments},
+        argument_values=passed_values,
+        variable_values=[getter() for reach in reaches for getter in reach.files.getters],
+        argument_strings={text for value in passed_values for text in strings_in(value)},
+        argument_paths=call.paths,
+        variable_paths={path for reach in reaches for path in reach.files.paths},
+        package_directories=directories,
+        variable_strings={string for reach in reaches for string in reach.files.variable_strings},
+    )

@@ -1,0 +1,286 @@
+"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from types import FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.versions import version_of
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import is_user_code, module_name
+from tiercluster.memoize.hashing.changes import USE_CONSTANT
+from tiercluster.memoize.hashing.constants import release_unused
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.inputs import files
+from tiercluster.memoize.reach.descriptions import VariableDescription
+from tiercluster.memoize.reach.imports import import_ahead, module_and_path
+from tiercluster.memoize.reach.indexed_variables import IndexedVariables, SelectedInputs
+from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
+from tiercluster.memoize.reach.reach import Reach, reach_of
+from tiercluster.memoize.reach.tracking import INTROSPECTED, UnhashableVariable
+from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.reach.variables import MISSING, closure_of
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+
+from .call import Call
+from .errors import ImportedLate, NoKey, listed
+from .key_settings import KeySettings
+
+MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
+
+_NOT_IN_KEY = "finds {} through a pickle or a name, and will not notice edits of it"
+
+
+class CodeVersion(NamedTuple):
+    """A function's code and variables, and a hash of those and of the decorator's options."""
+
+    reach: Reach
+    version: str
+
+
+class CodeHasher:
+    """Hashes the code of one cached function, and the code in the arguments of its calls."""
+
+    def __init__(self, settings: KeySettings) -> None:
+        self._settings = settings
+        self._current: CodeVersion | None = None
+        self._indexed_variables: IndexedVariables | None = None
+        self._other_reaches: Recent[object, Reach] = Recent(MAX_REACHES)
+
+    def current_version(self) -> CodeVersion:
+        """Return the hashes of the function's code and variables, as those are at this moment."""
+        current = self._current
+        if current is None or not current.reach.is_current():
+            current = self._current = self._hash_function()
+        return current
+
+    def _hash_function(self) -> CodeVersion:
+        """Find and hash the code and variables that the function refers to."""
+        settings = self._settings
+        # Only loaded modules can be hashed, so first run the imports that every call would run.
+        failed_imports = import_ahead(settings.function, settings.tracking.is_untracked)
+        settings.caveats.add(*failed_imports)
+
+        try:
+            reach = reach_of(settings.function, settings.tracking, settings.checkout)
+        except UnhashableVariable as error:
+            raise self._no_key_error(error) from error
+        self._report_warnings(reach)
+
+        settings.reload_parameters()
+        self._indexed_variables = None
+        return CodeVersion(reach, version_of(digest_of([reach.digest, settings.option_digests])))
+
+    def _report_warnings(self, reach: Reach) -> None:
+        warnings = self._settings.filter_warnings(reach.warnings.general)
+        self._settings.caveats.add(*warnings)
+
+    def _no_key_error(self, error: UnhashableVariable) -> NoKey:
+        reason = f"its variable {error.name!r} has no key" if error.name else "it has no key"
+        remedy = "Give cached() hash_by= to say what identifies it"
+        return NoKey(self._settings.name, reason, f" ({error}). {remedy}")
+
+    # --- what the arguments add -----------------------------------------------------------------
+
+    def hash_selected_parts(self, call: Call, reach: Reach) -> SelectedInputs:
+        """Hash the parts of variables that the arguments select, such as ``RATES[country]``."""
+        variables = self._indexed_variables
+        if variables is None or variables.reach is not reach:
+            variables = self._indexed_variables = IndexedVariables(reach)
+
+        # A key in ``**kwargs`` may have the name of a positional-only parameter, which must win.
+        arguments = {argument.name: argument.value for argument in reversed(call.arguments)}
+        try:
+            selected = variables.select(arguments)
+        except UnhashableVariable as error:
+            raise self._no_key_error(error) from error
+
+        for selected_reach in selected.reaches:
+            if selected_reach.warnings.general:
+                self._report_warnings(selected_reach)
+        return selected
+
+    def hash_definitions(
+        self, definitions: Mapping[Symbol, Any], reaches: list[Reach], checked: dict[int, Reach]
+    ) -> dict[Symbol, bytes]:
+        """Hash the code of the classes and functions in a call's arguments, and return the hashes.
+
+        Args:
+            definitions: The classes and functions.
+            reaches: The code and variables in the key so far. Those of each definition are added.
+            checked: The results that other items of the same batch have already obtained, by the id
+                of the definition. New results are added.
+        """
+        ordered = sorted(definitions.items())
+        for _, definition in ordered:
+            if id(definition) not in checked:
+                checked[id(definition)] = self._reach_of_argument(definition, reaches)
+            reaches.append(checked[id(definition)])
+
+        digests = {}
+        for symbol, definition in ordered:
+            # `isinstance` can tell a class from an identical one that has replaced it. So the hash
+            # also shows whether the other code refers to this very class.
+            labels = [reach.definitions.class_labels.get(id(definition)) for reach in reaches]
+            code_digest = checked[id(definition)].digest
+            digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, labels])
+        return digests
+
+    def _reach_of_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
+        """Hash a class or function in an argument, or reuse an earlier result that is still valid.
+
+        Args:
+            definition: The class or function.
+            others: The code and variables in the key so far, beginning with the cached function's.
+        """
+        # The definition's docstring matters only if the cached function reads docstrings.
+        introspected = frozenset(others[0].names.possible_attributes.intersection(INTROSPECTED))
+        sibling = _with_most_summaries(others)
+        # Use only two values here, so that most calls can share a result whatever else they pass.
+        is_budget_spent = sum(reach.work for reach in others) > MAX_TOTAL_WORK
+        earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
+
+        # A cached reach keeps its definition alive, so the id stays valid.
+        cache_key = (id(definition), introspected, earlier_work)
+        cached = self._other_reaches.get(cache_key)
+        if cached is not None and cached.origin.sibling is sibling and cached.is_current():
+            return cached
+
+        reach = self._hash_argument_code(definition, introspected, sibling, earlier_work)
+        is_local = "<" in getattr(definition, "__qualname__", "")
+        if not is_local:  # caching a closure could keep a lot of data alive
+            self._other_reaches.put(cache_key, reach)
+        return reach
+
+    def _hash_argument_code(
+        self,
+        definition: Any,
+        introspected: frozenset[str],
+        sibling: Reach | None,
+        earlier_work: int,
+    ) -> Reach:
+        """Find and hash the code and variables that a definition in an argument refers to."""
+        settings = self._settings
+        try:
+            reach = reach_of(
+                definition,
+                settings.tracking._replace(depends_on=None, introspected=introspected),
+                settings.checkout,
+                is_argument=True,
+                sibling=sibling,
+                earlier_work=earlier_work,
+            )
+        except UnhashableVariable as error:
+            raise self._no_key_error(error) from error
+
+        self._report_warnings(reach)
+        return reach
+
+    # --- code outside the key, such as plugins --------------------------------------------------
+
+    def reach_of_extra_code(self, cache_key: Hashable, build_root: Callable[[], Any]) -> Reach:
+        """Find the code and variables behind something that is not in the key, such as a plugin.
+
+        Args:
+            cache_key: Identifies the code, so that the result can be reused while it is current.
+            build_root: Returns the functions at which the search starts.
+        """
+        reach = self._other_reaches.get(cache_key)
+        if reach is None or not reach.is_current():
+            reach = reach_of(build_root(), self._settings.tracking, self._settings.checkout)
+            self._other_reaches.put(cache_key, reach)
+        return reach
+
+    def hash_global(self, dotted_name: str) -> bytes:
+        """Return the hash of a global or a class attribute, such as "shop.Order.TAX_RATE"."""
+        module, attribute_path = module_and_path(dotted_name)
+        value = static_attribute(module, attribute_path)
+        if value is MISSING:
+            return files.ABSENT
+
+        if type(value) is FunctionType:
+            # The source file covers a function's code, but not the values that the function holds.
+            value = (value, value.__defaults__, value.__kwdefaults__, closure_of(value))
+
+        description = VariableDescription(
+            Labels(), self._settings.tracking.hash_by, self._settings.checkout, is_strict=False
+        )
+        return description.fingerprint(value).digest
+
+    # --- after the function has run -------------------------------------------------------------
+
+    def check_unchanged(self, call: Call) -> None:
+        """Verify after a run that the code and variables in the cache key have not changed.
+
+        Changes that the function has made itself are accepted.
+
+        Raises:
+            ImportedLate: The run has imported code that the key does not cover.
+            SerializationError: Something other than the function has changed code or variables.
+        """
+        release_unused()
+        outdated = [reach for reach in call.reaches if not reach.is_current()]
+        if not outdated:
+            return
+
+        try:
+            changed = [symbol for reach in outdated for symbol in reach.accept_own_changes()]
+        except UnhashableVariable as error:
+            changed = [Symbol(SymbolKind.VARIABLE, error.name)]
+        if changed:
+            raise _changed_during_run(call, changed)
+
+        # Hashing the function again produces the warnings about the changes that it has made.
+        reach = self.current_version().reach
+        if reach.indexed_variables:
+            call.reaches_after = self.hash_selected_parts(call, reach).reaches
+        else:
+            call.reaches_after = [reach]
+
+    def warn_of_code_outside_key(
+        self, call: Call, definitions: Iterable[tuple[str, ...]]
+    ) -> Iterator[Caveat]:
+        """Yield a warning for each class or function that a run has used, but that the key lacks.
+
+        A saved model, for example, holds only the names of the user's transformers, not their code.
+
+        Args:
+            call: The call.
+            definitions: The module and the qualified name of each class or function.
+        """
+        for module_key, qualname in sorted(definitions):
+            module = sys.modules.get(module_key)
+            if module is None or not is_user_code(module):
+                continue
+
+            prefix = module_name(vars(module))
+            name = qualname.rpartition(".")[2]
+            full_name = f"{prefix}.{qualname}"
+            as_class = Symbol(SymbolKind.CLASS, f"{prefix}.{name}")
+            as_function = Symbol(SymbolKind.FUNCTION, full_name)
+
+            is_in_key = any(
+                as_class in reach.symbols or as_function in reach.symbols for reach in call.reaches
+            )
+            if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
+                yield Caveat(_NOT_IN_KEY, full_name, "List it in depends_on=", name)
+
+
+def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
+    """Return the reach that has done the most work on large packages, if any has met one."""
+    candidates = [reach for reach in reaches if reach.origin.large_packages]
+    return max(candidates, key=lambda reach: len(reach.summarized), default=None)
+
+
+def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:
+    """Return the error for code or variables that have changed during a call's run."""
+    pending_modules = {module for reach in call.reaches for module in reach.imports.modules}
+    imported_modules = [module for module in pending_modules if module in sys.modules]
+    if imported_modules:
+        return ImportedLate(imported_modules, changed)
+    return SerializationError(f"the {listed(changed)} changed while it was running. {USE_CONSTANT}")

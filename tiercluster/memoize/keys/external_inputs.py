@@ -1,0 +1,199 @@
+"""Hashes a call's inputs outside the program: its files, and whatever ``depends_on`` lists."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import portable_path
+from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hashing.references import DataPath
+from tiercluster.memoize.inputs import files
+from tiercluster.memoize.inputs.depends_on import DependsOn
+from tiercluster.memoize.inputs.watching import Watch
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import os_path
+
+from .call import Call
+from .errors import NoKey, listed
+from .key_settings import KeySettings
+
+_MISSING_FILE = "depends on the file {}, which does not exist"
+_CALLEE_NEEDS_ARGUMENTS = Caveat(
+    "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
+    remedy="Give it a depends_on= of its own",
+)
+
+
+class ExternalInputs:
+    """Hashes the files, URLs and other dependencies in the keys of one cached function."""
+
+    def __init__(self, settings: KeySettings) -> None:
+        self._settings = settings
+
+    def file_symbol(self, path: str) -> Symbol:
+        return Symbol(SymbolKind.FILE, portable_path(path, self._settings.checkout))
+
+    # --- environment variables, packages and functions, which are checked without blocking ------
+
+    def evaluate_dependencies(self, call: Call) -> dict[Symbol, bytes]:
+        """Return the hashes of the environment variables, packages and functions in ``depends_on``.
+
+        Any paths that those functions return are added to the call's ``paths``.
+
+        Raises:
+            NoKey: A function has returned a value that cannot be hashed.
+        """
+        settings = self._settings
+        labels = Labels()
+        digests = {}
+
+        for option in _depends_on_options(call):
+            for symbol, value in option.values(self._arguments_for(option, call)):
+                description = Description(labels, settings.tracking.hash_by, settings.checkout)
+                try:
+                    digest = description.digest(value)
+                except TypeError as error:
+                    raise NoKey(settings.name, f"the {symbol} has no key", f" ({error})") from error
+
+                digests[_make_unique(symbol, labels)] = digest
+                call.paths = [*call.paths, *description.paths]
+        return digests
+
+    def _arguments_for(self, option: DependsOn, call: Call) -> Mapping[str, Any] | None:
+        """Return the arguments for the functions in ``depends_on``, if needed and known."""
+        if not option.arguments:
+            return None
+
+        own_option = self._settings.tracking.depends_on
+        if option is own_option:
+            return self._settings.parameters.by_name(call.args, call.kwargs)
+
+        # The option belongs to a cached function that this one calls, with unknown arguments.
+        if own_option is None:
+            self._settings.caveats.add(_CALLEE_NEEDS_ARGUMENTS)
+        return None
+
+    def reevaluate(self, call: Call) -> Call:
+        """Return a copy of a call with ``depends_on`` evaluated again, and without its key.
+
+        Pass the copy to `DefaultKeys.complete`. A call without external inputs is not copied.
+        """
+        if not call.has_external_inputs:
+            return call
+        updated = copy(call)
+        updated.key = ""
+        updated.inputs = {**call.inputs, **self.evaluate_dependencies(updated)}
+        return updated
+
+    # --- files and URLs -------------------------------------------------------------------------
+
+    def hash_files_and_urls(self, call: Call) -> None:
+        """Add the contents of a call's files, and the versions of its URLs, to its inputs.
+
+        This blocks.
+
+        Raises:
+            UncheckableInput: A URL cannot be checked for changes.
+        """
+        inputs = dict(call.inputs)
+        paths = self._collect_paths(call)
+
+        labels = Labels()
+        for option in _depends_on_options(call):
+            for symbol, version in option.validators():
+                inputs[_make_unique(symbol, labels)] = digest_of(version)
+
+        file_digests: dict[str, bytes] = {}
+        for path, include_directory in paths.items():
+            digests = files.hash_contents(path, with_directories=include_directory)
+            # Use relative names, so that the hash of a directory is the same in every checkout.
+            entries = sorted((name[len(path) :], digest) for name, digest in digests.items())
+            inputs[self.file_symbol(path)] = digest_of(entries)
+            file_digests |= digests
+
+        call.inputs = inputs
+        call.files = file_digests
+        call.absent = [
+            path for path in paths if path not in file_digests and not os_path.isdir(path)
+        ]
+
+    def _collect_paths(self, call: Call) -> dict[str, bool]:
+        """Return the paths in a call's key, each with whether to hash it even if it is a directory.
+
+        Directories are usually not hashed, because the run shows which of their files are read.
+        That does not work if the run is not watched, or if a library's object holds the path.
+        """
+        paths = {}
+        for reach in call.reaches:
+            for path in reach.files.paths:
+                paths[path] = type(path) is DataPath
+        for path in call.paths:
+            paths[path] = type(path) is DataPath or not call.is_watched
+
+        for option in _depends_on_options(call):
+            for path in option.paths():
+                paths[path] = True
+                if not os_path.exists(path):
+                    warning = Caveat(_MISSING_FILE, path, "Check that path in depends_on=")
+                    self._settings.caveats.add(warning)
+        return paths
+
+
+def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
+    """Check that the inputs in a key are unchanged after a run, except for the run's own output.
+
+    Args:
+        before: The call as it was before the run.
+        after: The same call, with its external inputs hashed again.
+        watch: The record of the files that the run has read and written.
+
+    Raises:
+        SerializationError: An input has changed that is not a file written by the function.
+    """
+    changed_symbols = [
+        symbol for symbol, digest in before.inputs.items() if after.inputs.get(symbol) != digest
+    ]
+    changed = sorted(symbol for symbol in changed_symbols if symbol.kind is not SymbolKind.FILE)
+
+    # Files are compared one by one, since the function may have written some files in a directory.
+    for path in sorted({*before.files, *after.files}):
+        has_changed = before.files.get(path) != after.files.get(path)
+        if has_changed and not _is_output(path, before, after, watch):
+            changed.append(Symbol(SymbolKind.FILE, path))
+
+    if changed:
+        raise SerializationError(
+            f"the {listed(changed)} changed while it was running; call it again afterwards"
+        )
+
+
+def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
+    """Return whether a file or directory that differs after a run was written by the function."""
+    real_path = os_path.realpath(path)
+    if real_path in watch.written:
+        return path in after.files  # deleting an input is not output
+    if path in before.files or real_path in watch.read:
+        return False
+
+    # The file is new. Native code writes unobserved, so assume that the function has created it if
+    # it was given that path. In an existing directory, it may be an input that has just arrived.
+    is_at_given_path = any(f"{path}/".startswith(f"{absent}/") for absent in before.absent)
+    is_directory_for_output = after.files[path] == files.DIRECTORY and bool(watch.written)
+    return is_at_given_path or is_directory_for_output
+
+
+def _depends_on_options(call: Call) -> list[DependsOn]:
+    """Return the ``depends_on`` of the function, and of the cached functions that it calls."""
+    options = [option for reach in call.reaches for option in reach.dependencies]
+    return list(dict.fromkeys(options))  # without duplicates
+
+
+def _make_unique(symbol: Symbol, labels: Labels) -> Symbol:
+    """Add a number to a symbol that has occurred before, as "result of <lambda>()" easily can."""
+    return labels.label_for(object(), symbol)

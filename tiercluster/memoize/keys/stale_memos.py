@@ -1,0 +1,135 @@
+"""Warns if a result may be computed from an outdated value that the program keeps in memory.
+
+Such a value sits in a *memo*: a helper under `functools.cache`, or a variable or attribute that is
+loaded on first use. It would be stored in the new result, and so outlive the process. We can only
+warn. Clearing the memo could break the program, since it may hold a singleton.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.inputs.files import MAX_FILES
+from tiercluster.memoize.inputs.traces import InputId, Kind
+from tiercluster.memoize.symbols import SymbolKind
+
+from .call import Call
+from .key_settings import KeySettings
+
+# Besides files, these are the inputs of a call that any helper may have read.
+_SHARED_INPUT_KINDS = (SymbolKind.ENVIRONMENT_VARIABLE, SymbolKind.URL)
+
+# For each memo, the first hash that was seen of each input since the memo was last empty.
+_inputs_by_memo: WeakKeyDictionary[Any, Recent[Hashable, bytes]] = WeakKeyDictionary()
+
+
+def check_memos(
+    settings: KeySettings,
+    call: Call,
+    guessed: Mapping[InputId, bytes],
+    seen: Mapping[InputId, bytes],
+) -> Iterator[Caveat]:
+    """Yield a warning for each in-memory cache that was filled before one of its inputs changed.
+
+    Call this before a run, and again afterwards with the inputs that the run has revealed.
+
+    Args:
+        settings: The cached function's options.
+        call: The call.
+        guessed: The hashes of inputs that the run was not seen to read, perhaps because a helper
+            had cached them.
+        seen: The hashes of the inputs that the run has read itself.
+    """
+    for memo, code_digest in _memos_of(call):
+        first_digests = _inputs_by_memo.get(memo)
+        is_helper = type(memo) is LRU_CACHE_WRAPPER
+        is_filled = memo.cache_info().currsize > 0 if is_helper else first_digests is not None
+        was_filled_unobserved = is_filled and first_digests is None
+        if first_digests is None or not is_filled:
+            first_digests = _inputs_by_memo[memo] = Recent(MAX_FILES)
+
+        # What the run has just read did not come from the memo.
+        for name, digest in seen.items():
+            first_digests.put(name, digest)
+
+        inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
+        if _record_and_compare(first_digests, inputs):
+            yield _stale_memo_warning(memo, since="a change of the code or its inputs")
+        elif was_filled_unobserved:
+            yield _stale_memo_warning(memo, since="its first call")
+
+
+def note_empty_memos(memos: Iterable[Any]) -> None:
+    """Tell `check_memos` that these helpers were empty when the latest run began."""
+    for memo in memos:
+        _inputs_by_memo[memo] = Recent(MAX_FILES)
+
+
+def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
+    """Yield each in-memory cache that a call may use, with the hash of the code that fills it."""
+    reaches_with_new_loads = [reach for reach in call.reaches_after if reach.writes.loads]
+    for reach in [*call.reaches, *reaches_with_new_loads]:
+        yield from reach.memo_digests.items()
+
+    # An argument's attribute is loaded by a method of the argument's class.
+    for load in call.loads:
+        method_digests = set[bytes]()
+        for reach in call.reaches:
+            if reach.origin.is_argument:
+                method_digests.update(reach.hash_loaders_of(load.name))
+        if method_digests:
+            yield load, digest_of(sorted(method_digests))
+
+
+def _possible_inputs(
+    settings: KeySettings, call: Call, code_digest: bytes | None
+) -> Iterator[tuple[Hashable, bytes]]:
+    """Yield a name and the current hash for each input that a helper's cached value may depend on.
+
+    ``code_digest`` is the hash of the helper's own code and variables, if that is known.
+    """
+    if code_digest is None:
+        # Any change of the cached function's code may then be a change of the helper.
+        yield settings.prefix, call.reaches[0].digest
+    else:
+        # Cached functions with other options have other hashes for the same helper.
+        options = (settings.tracking.untracked, *settings.tracking.hash_by)
+        yield options, code_digest
+
+    for path, digest in call.files.items():
+        yield InputId(Kind.FILE, path), digest
+    for symbol, digest in call.inputs.items():
+        if symbol.kind in _SHARED_INPUT_KINDS:
+            yield symbol, digest
+
+
+def _record_and_compare(
+    first_digests: Recent[Hashable, bytes], inputs: Iterable[tuple[Hashable, bytes]]
+) -> bool:
+    """Remember the hashes of new inputs, and return whether any known input has changed."""
+    has_changed = False
+    for name, digest in inputs:
+        first_digest = first_digests.get(name)
+        if first_digest is None:
+            first_digests.put(name, digest)
+        elif first_digest != digest:
+            has_changed = True
+    return has_changed
+
+
+def _stale_memo_warning(memo: Any, since: str) -> Caveat:
+    if type(memo) is LRU_CACHE_WRAPPER:
+        name = getattr(memo, "__name__", "the helper")
+        reset = f"call {name}.cache_clear()"
+    else:
+        name = memo.name
+        reset = f"reset {name}"
+
+    what = f"may store what {{}} remembers from before {since}"
+    return Caveat(what, name, f"If that is outdated, {reset} and clear() this function", name)

@@ -1,0 +1,415 @@
+"""Hashes the value of a variable that a cached function reads, and watches it for later changes.
+
+A call runs uncached if an argument cannot be hashed, but not if a global cannot: most programs keep
+a connection in one. So a `VariableDescription` covers as much as it can, and reports the rest.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Collection
+from datetime import timezone
+from enum import Enum
+from functools import partial
+from itertools import repeat
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, Final
+
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import is_user_code, portable_path
+from tiercluster.memoize.hashing import secrets
+from tiercluster.memoize.hashing.cache_attributes import Role
+from tiercluster.memoize.hashing.changes import Fingerprint
+from tiercluster.memoize.hashing.clients import Settings
+from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
+from tiercluster.memoize.hashing.constants import CONSTANTS, Constant
+from tiercluster.memoize.hashing.fingerprints import (
+    Description,
+    HashBy,
+    Holder,
+    Scope,
+    StandsFor,
+    TooLarge,
+    is_inert,
+)
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import slashed, spellings_of
+from tiercluster.values.classes import native_base
+from tiercluster.values.shapes import library_name
+
+from .guards import Guards
+from .variables import CONTAINERS, defining_global
+
+MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each call all the same
+MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be hashed completely
+
+# In a global, these only report on a computation or stop it. As arguments they may carry its data.
+_REPORTING_CLASSES = (
+    r"(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
+    r"|rich\.(console|progress)\..*|(asyncio\.locks|multiprocessing\.synchronize)\..*"
+    r"|threading\.Event|tiercluster\.contrib\..*"
+)
+# Native classes with no state that can change, apart from the objects that they refer to.
+_IMMUTABLE_BASES = PRIMITIVES | {
+    object,
+    SimpleNamespace,
+    tuple,
+    frozenset,
+    range,
+    slice,
+    timezone,
+    re.Pattern,
+    partial,
+    MethodType,
+    BuiltinFunctionType,
+}
+
+
+class VariableDescription(Description):
+    """Hashes the value of one variable, and collects guards that detect later changes.
+
+    Args:
+        is_strict: Raise TypeError if a part cannot be hashed, instead of leaving the part out.
+        large_packages: The `packages` that are too large to analyze.
+
+    Attributes:
+        omission_reason: Why a part of the value is not in its hash; None if all parts are.
+        guards: While these pass, the hash stays the same, unless the value ``is_volatile``.
+        is_volatile: Whether the value can change without failing a guard, as an array can.
+        has_constant: Whether the value contains something that was declared with `constant`.
+    """
+
+    has_constant = False
+    _is_library_callable = False  # refers to the value as a whole
+
+    def __init__(
+        self,
+        labels: Labels,
+        hash_by: HashBy,
+        checkout: str,
+        is_strict: bool,
+        large_packages: Collection[str] = (),
+        scope: Scope = Description.scope,
+    ) -> None:
+        super().__init__(labels, hash_by, checkout)
+        self.scope = scope
+        self._is_strict = is_strict
+        self._large_packages = large_packages
+        self._credentials = secrets.of_environment()
+
+        # Strings need a closer look if they may be paths inside the project's directory.
+        self._primitive_types = PRIMITIVES - {str} if checkout else PRIMITIVES
+        self._reset()
+
+    def _reset(self) -> None:
+        self.omission_reason: str | None = None
+        self.guards = Guards()
+        self.is_volatile = False
+
+    def fingerprint(self, value: Any) -> Fingerprint:
+        """Return the hashes of a value, leaving out what cannot be hashed unless this is strict."""
+        try:
+            fingerprint = super().fingerprint(self._mask_credential(value))
+        except TypeError as error:  # the value is too large, so no single part can be left out
+            self._reset()
+            if not self._tolerate_error(error):
+                raise
+            return self._fingerprint_class_only(value)
+
+        if fingerprint.refusal and not self._tolerate_error(TypeError(fingerprint.refusal)):
+            raise TypeError(fingerprint.refusal)
+        if fingerprint.entries:  # guards do not cover the contents of internal caches
+            self.is_volatile = True
+        return fingerprint._replace(refusal="")
+
+    def _fingerprint_class_only(self, value: Any) -> Fingerprint:
+        self.definitions.clear()
+        self.paths.clear()
+        digest = digest_of(["unseen", self.describe_any_class(type(value))])
+        return Fingerprint(digest, digest)
+
+    def _walk(self, value: Any) -> bytes:
+        self._reset()
+        kind: type = type(value)
+        self._is_library_callable = callable(value) and not (
+            is_user_code(kind) or is_standard(kind)
+        )
+        digest = super()._walk(value)
+        self._check_size()
+        return digest
+
+    # --- what cannot be hashed ------------------------------------------------------------------
+
+    def _tolerate_error(self, error: Exception) -> bool:
+        """Return whether to skip a part that cannot be hashed, and keep the first such reason."""
+        if super()._tolerate_error(error):
+            return True
+        if self.omission_reason is None:
+            first_line = str(error).partition("\n")[0]
+            self.omission_reason = first_line or type(error).__name__
+        return not self._is_strict
+
+    def _check_size(self) -> None:
+        """Raise `TooLarge` for a library's callable that is large and only partly hashable.
+
+        Such a callable is normally hashed by its readable parts. But one as large as a registry of
+        units takes seconds at each call, and changes with each use.
+        """
+        if self.omission_reason is None or not self._is_library_callable:
+            return
+        if self._graph.objects > MAX_PARTLY_SEEN and not self.has_tensors:
+            raise TooLarge(self.omission_reason)
+
+    # --- credentials ----------------------------------------------------------------------------
+
+    def _describe_items(self, items: Collection[Any], levels: int) -> list[Any]:
+        if self._credentials and len(items) < MIN_ROWS:
+            items = [self._mask_credential(item) for item in items]
+        return super()._describe_items(items, levels)
+
+    def _mask_secrets(self, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Return the attributes with credentials masked, except inside nested dicts.
+
+        Guards need the original dicts, so `_describe_items` masks their contents instead.
+        """
+        return {name: self._mask_credential(value) for name, value in attributes.items()}
+
+    def _mask_credential(self, value: Any) -> Any:
+        if self._credentials and type(value) is str:
+            return secrets.masked(value, self._credentials, self.secrets)
+        return value
+
+    # --- paths inside the project, which must hash alike in every checkout ----------------------
+
+    def describe(self, value: Any, levels: int) -> Any:
+        if type(value) is str and not (id(value) in CONSTANTS and self.trusts_constants):
+            return self._make_relative(value)
+        return super().describe(value, levels)
+
+    def _make_relative(self, text: str) -> str:
+        """Return the text to hash for a string, which differs if it is a path in the project."""
+        relative_path = portable_path(text, self._checkout)
+        if relative_path is text:
+            return text
+        self.paths.append(slashed(text))  # it was probably built from ``__file__``
+        return f"\0in the checkout{relative_path}"
+
+    def _digest_of_leaves(self, leaves: list[Any], kinds: set[type]) -> bytes:
+        """Hash many primitive values at once, making any paths in the project relative."""
+        if self._checkout and str in kinds:
+            # Hot path: a column can have millions of strings, so search them in C.
+            texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
+            if any(map(str.startswith, texts, repeat(self._checkout_prefixes()))):
+                leaves = [
+                    self._make_relative(leaf) if type(leaf) is str else leaf for leaf in leaves
+                ]
+        return super()._digest_of_leaves(leaves, kinds)
+
+    def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
+        """Return whether rows can be hashed in bulk, which requires that they hold no such path."""
+        if self._checkout:
+            serialized_rows = plain_memory(rows)
+            for prefix in self._checkout_prefixes():
+                if prefix.encode(errors="surrogatepass") in serialized_rows:
+                    return False
+
+        self._guard_builtin_containers(containers)
+        return True
+
+    def _checkout_prefixes(self) -> tuple[str, ...]:
+        directory = self._checkout[:-1]  # without the final slash
+        return spellings_of(directory)
+
+    # --- code -----------------------------------------------------------------------------------
+
+    def _describe_code(self, value: Any, levels: int) -> list[Any] | None:
+        """Describe code. A large package's function is described by name, without decorators."""
+        if self._large_packages and not issubclass(type(value), type):
+            variable = defining_global(value)
+            if variable and variable.package in self._large_packages:
+                symbol = Symbol(SymbolKind.FUNCTION, variable.qualified_name)
+                return ["function", self._add_definition(value, symbol)]
+        return super()._describe_code(value, levels)
+
+    def _find_hash_by_class(self, value: Any) -> type | None:
+        """Return the matching class in ``hash_by``, but None for code, which no rule may hide.
+
+        A rule for all callables is meant for arguments.
+        """
+        is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
+        return None if is_code else super()._find_hash_by_class(value)
+
+    def _class_identity(self, kind: type) -> list[str | None]:
+        return []  # the class's code is in the key, and identifies it
+
+    # --- objects --------------------------------------------------------------------------------
+
+    def _describe_object(self, value: Any, levels: int) -> Any:
+        """Describe an object, and mark the value as volatile if guards cannot watch the object."""
+        kind: Any = type(value)
+        is_cache_client = issubclass(kind, StandsFor) and not self._is_strict
+        is_outside_handle = self._context.possible_handle is None
+        if is_cache_client or (is_outside_handle and _cannot_affect_result(value)):
+            return ["inert", self.describe_any_class(kind) if is_user_code(kind) else False]
+
+        singleton_name = "os.environ" if value is os.environ else self._singleton_name(value)
+        if singleton_name:
+            return ["imported", singleton_name]
+
+        is_immutable = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
+        is_watched = is_immutable or self.is_volatile or self._guard_attributes(value)
+        description = super()._describe_object(value, levels)
+
+        is_described_later = description[0] == "number"
+        if not is_described_later and (not is_watched or is_proxy(kind)):
+            self._note_unguarded()
+        return description
+
+    def _describe_table(self, name: str, value: Any, levels: int) -> Any:
+        """Describe an array or table. Only a large, read-only one is not rehashed at each call."""
+        if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_read_only(value):
+            layout = (value.shape, value.dtype)
+
+            def is_unchanged() -> bool:
+                return _is_read_only(value) and (value.shape, value.dtype) == layout
+
+            self.guards.expect(is_unchanged, value=True)
+        else:
+            # Arrow data is immutable.
+            is_large_arrow_data = name.startswith("pyarrow.") and value.nbytes >= MIN_TRUSTED_BYTES
+            if not is_large_arrow_data:
+                self.is_volatile = True
+        return super()._describe_table(name, value, levels)
+
+    def _sentinel_state(self, value: Any) -> State:
+        """Describe a marker object by a label, which tells it from other markers of its class."""
+        if self._is_strict and type(value) is object:
+            return super()._sentinel_state(value)
+        symbol = self._labels.label_for(value, Symbol(SymbolKind.OTHER, type(value).__name__))
+        return State({}, (str(symbol),), is_direct=True)
+
+    def _keeps_caches_inline(self) -> bool:
+        """Return whether to hash an object's caches like its other attributes.
+
+        This is done outside of library objects, because guards are quicker for the user's objects,
+        and their changes are reported anyway.
+        """
+        return self._context.holder is not Holder.LIBRARY
+
+    # --- guards ---------------------------------------------------------------------------------
+
+    def _describe_by_type(self, value: Any, levels: int) -> Any:
+        if type(value) in CONTAINERS and not self.is_volatile:
+            self._guard_container(value)
+        return super()._describe_by_type(value, levels)
+
+    def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
+        self.has_constant = True
+        self.guards.expect(partial(CONSTANTS.get, id(value)), constant)
+        if constant.variables:  # it refers to environment variables
+            self.is_volatile = True
+        return super()._describe_constant(value, constant)
+
+    def _read_client_settings(self, client: Any) -> Settings:
+        settings = super()._read_client_settings(client)
+        self.guards.expect(settings.is_current, value=True)
+        return settings
+
+    def _read_state(self, value: Any) -> State:
+        self._check_size()
+        state = super()._read_state(value)
+        if not state.is_direct:
+            self._note_unguarded()
+        return state
+
+    def _defer_cache(self, name: str, role: Role, value: Any) -> None:
+        if type(value) in CONTAINERS:
+            self._guard_container(value)
+        super()._defer_cache(name, role, value)
+
+    def _note_group(self, group: list[Any]) -> None:
+        """Watch many values of one class for changes, or else mark the variable as volatile."""
+        if self.is_volatile:
+            return  # it is hashed at each call anyway
+
+        kind: type = type(group[0])
+        if kind in (list, set, dict):
+            self._guard_builtin_containers(group)
+        elif kind in CONTAINERS:
+            for container in group:
+                self._guard_container(container)
+        elif library_name(kind) == "numpy.ndarray":
+            self._note_volatile()
+        elif is_record(kind) and not all(map(self._guard_attributes, group)):
+            self._note_unguarded()
+
+    def _guard_builtin_containers(self, containers: list[Any]) -> None:
+        """Watch the items of many plain lists, sets and dicts at once."""
+        if not self.is_volatile:
+            # Hot path: a table can have millions of rows, so the loops run in C.
+            dicts = filter(dict.__instancecheck__, containers)
+            self.guards.watch_contents(*containers, *map(dict.values, dicts))
+
+    def _guard_container(self, container: Any) -> None:
+        self.guards.watch_contents(container)
+        if isinstance(container, dict):
+            self.guards.watch_contents(container.values())
+        if type(container) is OrderedDict:
+            self.guards.watch_contents(vars(container))
+        if isinstance(container, defaultdict):
+            self.guards.watch_attribute(container, "default_factory")
+
+    def _guard_attributes(self, value: Any) -> bool:
+        """Add checks that detect a change of an object's class or attributes.
+
+        Return False if the object has state that such checks cannot see, in slots or native code.
+        """
+        kind: type = type(value)
+        has_native_state = native_base(kind) not in _IMMUTABLE_BASES
+        if has_native_state or any(vars(base).get("__slots__") for base in kind.__mro__):
+            return kind in CONTAINERS  # the items of these have checks of their own
+
+        self.guards.expect(partial(type, value), kind)
+        if kind.__dictoffset__:  # its instances have a `__dict__`
+            attributes = self.guards.watch_attribute(value, "__dict__")
+            self._guard_container(attributes)
+        return True
+
+    def _note_volatile(self) -> None:
+        self.is_volatile = True
+
+    def _note_unguarded(self) -> None:
+        """Have the value hashed again at each call, unless this part is a decorator's option."""
+        if self._context.holder is not Holder.WRAPPER:
+            self.is_volatile = True
+
+
+class UnguardedDescription(VariableDescription):
+    """Hashes a value like `VariableDescription`, but saves the time of collecting guards."""
+
+    def _reset(self) -> None:
+        super()._reset()
+        self.is_volatile = True
+
+
+def _is_read_only(array: Any) -> bool:
+    """Return whether a NumPy array is read-only, and so is the memory that it is a view of."""
+    while hasattr(array, "flags") and not array.flags.writeable and not array.dtype.hasobject:
+        array = array.base
+    return array is None or type(array) is bytes
+
+
+def _cannot_affect_result(value: Any) -> bool:
+    """Return whether an object only reports on or schedules work, as log files and locks do."""
+    if value is sys.stdout or value is sys.stderr:
+        return True
+    kind: type = type(value)
+    if kind in (io.TextIOWrapper, io.BufferedWriter):
+        return not value.closed and not value.readable()
+    return is_inert(kind) or has_base(kind, _REPORTING_CLASSES)

@@ -1,0 +1,349 @@
+"""The records in which the search for a function's code and variables collects its results."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from types import FunctionType
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import Route
+from tiercluster.memoize.hashing.changes import Fingerprint
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.inputs.depends_on import DependsOn
+from tiercluster.memoize.inputs.value_strings import HeldString
+from tiercluster.memoize.symbols import Symbol
+
+from .guards import GuardRange, Guards
+from .loads import Contents, Load
+from .selections import Selection
+from .summaries import Summary
+from .tracking import Context, Tracking
+
+# --- variables ----------------------------------------------------------------------------------
+
+
+class VariableId(NamedTuple):
+    """Identifies a variable within this process.
+
+    Attributes:
+        owner: The id of the object that holds the variable, such as a dict of globals.
+        name: The variable's name; empty for a value that has none.
+    """
+
+    owner: Hashable
+    name: str
+
+    def for_part(self, part: Hashable) -> VariableId:
+        """Return an id for a part of the variable, whose changes are tracked separately."""
+        return VariableId((self.owner, part), self.name)
+
+
+class VariableRef(NamedTuple):
+    """A variable that is to be hashed, and the means to read it.
+
+    Attributes:
+        symbol: The variable's symbol. It is not yet numbered, so it may not be unique.
+        getter: Returns the variable's current value.
+        context: The rules for hashing the value.
+        owner: The object that holds the variable, such as a dict of globals or a closure cell.
+        name: The variable's name; empty for a value that has none.
+        is_log: Whether the code only appends to the file, if the value is a path.
+    """
+
+    symbol: Symbol
+    getter: Callable[[], Any]
+    context: Context
+    owner: object
+    name: str = ""
+    is_log: bool = False
+
+    @property
+    def id(self) -> VariableId:
+        return VariableId(id(self.owner), self.name)
+
+    def select(self, routes: frozenset[Route], keys: Mapping[str, Any] | None) -> Selection:
+        """Follow chains of lookups in the variable's current value; see `Selection`."""
+        return Selection(self.getter, routes, self.context.tracking.hash_by, keys)
+
+
+class HashedVariable(NamedTuple):
+    """The fingerprint of a variable, and the code and paths that were found in its value.
+
+    Attributes:
+        value_id: The id of the value, which distinguishes assignments from mutations. None for a
+            variable that is hashed by its ``summary``.
+        definitions: The user's functions, classes and modules in the value.
+        summary: The cheap hash that is used if the variable belongs to a large package.
+        contents: An outline of the value, from which lazy loading can be recognized later.
+    """
+
+    id: VariableId
+    value_id: int | None
+    fingerprint: Fingerprint
+    definitions: Mapping[Symbol, Any] = {}
+    paths: Sequence[str] = ()
+    has_tensors: bool = False
+    is_mutable: bool = True
+    summary: Summary | None = None
+    contents: Contents = {}
+
+
+class IndexedVariable(NamedTuple):
+    """A variable that the function indexes by an argument, as in ``documents[number]``.
+
+    Attributes:
+        routes: All chains of lookups that the code applies to the variable.
+        argument_routes: Those of the chains that have an argument as a key.
+    """
+
+    ref: VariableRef
+    routes: frozenset[Route]
+    argument_routes: frozenset[Route]
+
+
+class OwnChange(NamedTuple):
+    """A change that a cached function has made to a variable that it also reads.
+
+    Attributes:
+        before: The variable before the change.
+        digest_after: The variable's hash after the change.
+        writers: The labels of the functions that may have made the change.
+        is_in_place: Whether the variable still holds the same object.
+        loads: What was loaded on first use; empty if the variable has changed in any other way.
+    """
+
+    before: HashedVariable
+    digest_after: bytes
+    writers: frozenset[str]
+    is_in_place: bool
+    loads: Sequence[Load]
+
+
+# --- where a search starts ----------------------------------------------------------------------
+
+
+class SelectedDefinition(NamedTuple):
+    """A class or function in a value that an argument selects, such as a record's class."""
+
+    definition: Any
+    context: Context
+
+
+class Extension(NamedTuple):
+    """Further code and variables that the arguments of one call add to a function's reach.
+
+    Attributes:
+        base_symbols: The hashes in the reach without the additions.
+        definitions: The code in the values that the arguments select.
+        whole_variables: The variables that must be hashed whole after all.
+    """
+
+    base_symbols: Mapping[Symbol, bytes]
+    definitions: Sequence[SelectedDefinition]
+    whole_variables: frozenset[Symbol]
+
+
+class ArgumentLookup(NamedTuple):
+    """A lookup such as ``documents[number]``, with the arguments of one call.
+
+    Attributes:
+        function_reach: The reach of the function that makes the lookup.
+        keys: The arguments that are used as keys, by parameter name.
+    """
+
+    function_reach: Findings
+    variable: IndexedVariable
+    keys: Mapping[str, Any]
+
+
+class Origin(NamedTuple):
+    """The starting point and the options of a search.
+
+    Attributes:
+        root: The function, class or module at which the search starts, or a list of them.
+        checkout: The project's directory. Paths within it are hashed as relative paths.
+        is_argument: Whether the root was passed to a cached function.
+        sibling: Another reach in the same key, whose work on large packages is not repeated.
+        large_packages: The packages that are known to be too large to analyze.
+        earlier_work: The work that earlier searches have spent on the same key; see `Budget`.
+        index_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
+        extension: What to add after everything that the root refers to.
+        lookup: If given, only the result of this lookup is hashed, instead of the root.
+    """
+
+    root: Any
+    tracking: Tracking
+    checkout: str
+    is_argument: bool
+    sibling: Findings | None
+    large_packages: frozenset[str]
+    earlier_work: int
+    index_parameters: frozenset[str]
+    extension: Extension | None = None
+    lookup: ArgumentLookup | None = None
+
+
+# --- what a search finds ------------------------------------------------------------------------
+
+
+@dataclass(eq=False)
+class Definitions:
+    """The user's functions and classes that were found.
+
+    Attributes:
+        classes: The classes, in the order in which they were found.
+        class_labels: The label of each class, by its id.
+        memoized_helpers: The functions under `functools.cache`, with the options that apply there.
+    """
+
+    functions: list[FunctionType] = field(default_factory=list)
+    classes: list[type] = field(default_factory=list)
+    class_labels: dict[int, str] = field(default_factory=dict)
+    memoized_helpers: dict[Any, Tracking] = field(default_factory=dict)
+
+
+class QueryRunner(NamedTuple):
+    """A function that passes strings to a library which looks up the names in them, like DuckDB."""
+
+    namespace: dict[str, Any]
+    identifiers: AbstractSet[str]
+
+
+@dataclass(eq=False)
+class Names:
+    """The names that occur in the code.
+
+    Attributes:
+        read: The attributes and globals that the code reads, and the fields of its classes.
+        possible_attributes: The attributes that the code reads, and its strings, which it may pass
+            to `getattr`.
+        identifiers: The above for all functions, and the library members that they use, such as
+            "pandas.eval". These show which kinds of queries the code may run.
+        query_runners: The functions that may run queries.
+    """
+
+    read: set[str] = field(default_factory=set)
+    possible_attributes: set[str] = field(default_factory=set)
+    identifiers: set[str] = field(default_factory=set)
+    query_runners: list[QueryRunner] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class FileHints:
+    """The paths and strings that indicate which files the code may read.
+
+    Attributes:
+        paths: The paths in the variables. The contents of these files are part of the key.
+        module_directories: The directories of the modules whose ``__file__`` the code reads.
+        strings: The strings in the code and the variables.
+        variable_strings: The ``strings`` that are in variables, as `held_strings` returns them.
+        getters: For each variable, a function that returns the part that the code reads.
+    """
+
+    paths: set[str] = field(default_factory=set)
+    module_directories: set[str] = field(default_factory=set)
+    strings: set[str] = field(default_factory=set)
+    variable_strings: set[HeldString] = field(default_factory=set)
+    getters: list[Callable[[], Any]] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class PendingImports:
+    """The user's modules that the code may import, and that nothing has imported yet.
+
+    Attributes:
+        modules: The names of the modules.
+        possibly_in_workers: Those that are imported by code other than the cached function's own
+            body. Such code may run in a worker process, where the import cannot be observed.
+        source_files: The files of the modules. They are also among the `FileHints.paths`.
+        importers: The functions that contain the import statements.
+    """
+
+    modules: set[str] = field(default_factory=set)
+    possibly_in_workers: set[str] = field(default_factory=set)
+    source_files: set[str] = field(default_factory=set)
+    importers: set[str] = field(default_factory=set)
+
+
+def _sets_by_name() -> defaultdict[str, set[str]]:
+    return defaultdict(set)
+
+
+@dataclass(eq=False)
+class Writes:
+    """The variables that the code may change, and the changes that it was seen to make.
+
+    Attributes:
+        writers: By a variable's name, the labels of the functions that may change it in any way.
+        assigners: By a variable's name, the labels of the functions that may assign it.
+        altered_globals: The names of the globals, and of their attributes, that the code assigns or
+            fills. Unlike ``writers``, this leaves out ``rate`` in ``self.rate = config.rate``.
+        changes: The changes by cached functions that are still in effect.
+        loads: What the code has loaded on first use, and the key therefore leaves out.
+    """
+
+    writers: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
+    assigners: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
+    altered_globals: set[str] = field(default_factory=set)
+    changes: list[OwnChange] = field(default_factory=list)
+    loads: list[Load] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class Warnings:
+    """The warnings about things that the code reads, and that could not be hashed.
+
+    Attributes:
+        general: The warnings that always apply.
+        computed_imports: Imports by computed names. These apply only if the run is not watched.
+        unhashable_defaults: The cached function's defaults, by parameter. Each applies only to the
+            calls that use the default.
+    """
+
+    general: list[Caveat] = field(default_factory=list)
+    computed_imports: list[Caveat] = field(default_factory=list)
+    unhashable_defaults: dict[str, Caveat] = field(default_factory=dict)
+
+
+class Findings:
+    """Everything that one search has found. It is not modified after the search.
+
+    Attributes:
+        symbols: The hash of each definition and variable. These go into the key.
+        variables: Further details of the variables among the symbols.
+        indexed_variables: The variables of which each call's arguments select a part.
+        summarized: The variables of large packages, including those in the origin's ``sibling``.
+        dependencies: The ``depends_on`` options of the cached functions that were found.
+        secrets: The credentials in the variables, by name. The hashes leave them out.
+        has_tensors: Whether a variable holds a PyTorch tensor or module.
+        guards: Quick checks that fail once any of the code or variables has changed.
+        guard_ranges: The position of each variable's checks among the ``guards``.
+        extension_guards: The checks for what the origin's ``extension`` has added.
+    """
+
+    def __init__(self, origin: Origin, labels: Labels) -> None:
+        self.origin = origin
+        self.labels = labels
+
+        self.symbols: dict[Symbol, bytes] = {}
+        self.variables: dict[Symbol, HashedVariable] = {}
+        self.indexed_variables: dict[Symbol, IndexedVariable] = {}
+        self.summarized: set[Symbol] = set()
+        self.dependencies: list[DependsOn] = []
+        self.secrets: dict[str, str] = {}
+        self.has_tensors = False
+
+        self.definitions = Definitions()
+        self.names = Names()
+        self.files = FileHints()
+        self.imports = PendingImports()
+        self.writes = Writes()
+        self.warnings = Warnings()
+
+        self.guards = Guards()
+        self.guard_ranges: dict[Symbol, GuardRange] = {}
+        self.extension_guards: Guards | None = None

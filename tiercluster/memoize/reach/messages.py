@@ -1,0 +1,53 @@
+"""The warnings about things that a cached function reads, but that its key cannot include."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tiercluster.memoize.caveats import UNNOTICED, Caveat
+
+OWN_CHANGE: Final = "changes {}, which it also reads"
+UNSEEN_FIELDS: Final = "will not notice changes of the fields of its {} classes"
+
+
+def unnoticed_input(subject: str, name: str) -> Caveat:
+    """Return the general warning about something that the code reads and the key omits."""
+    return Caveat(UNNOTICED, subject, "List that in depends_on=", name)
+
+
+def unnoticed_store(label: str, name: str) -> Caveat:
+    """Return the warning about a variable or argument that holds a client of a data store."""
+    remedy = "List a function that returns the version of that data in depends_on="
+    return Caveat(UNNOTICED, f"the data behind the {label}", remedy, name)
+
+
+def unnoticed_table(name: str) -> Caveat:
+    """Return the warning about a table that a query reads from DuckDB's default connection."""
+    remedy = "Keep its rows in a global frame, or list their sources in depends_on="
+    return Caveat(UNNOTICED, f"the table {name}", remedy, name)
+
+
+def unnoticed_fields(framework: str) -> Caveat:
+    """Return the warning about fields that cannot be hashed, such as the columns of an ORM."""
+    remedy = "Give it a version=, and raise that after one"
+    return Caveat(UNSEEN_FIELDS, framework, remedy, framework)
+
+
+def partly_hashed(label: str, name: str, reason: str) -> Caveat:
+    """Return the warning about a variable of which some part cannot be hashed."""
+    remedy = "Say what identifies such a value with hash_by="
+    return Caveat("will not notice all changes of {}", f"the {label} ({reason})", remedy, name)
+
+
+def changed_by_function(label: str, name: str, advice: str | None) -> Caveat:
+    """Return the warning about a variable that a cached function both reads and changes."""
+    remedy = "A hit does not repeat that, so make the change in the caller"
+    if advice is not None:
+        remedy += f". {advice}"
+    return Caveat(OWN_CHANGE, f"the {label}", remedy, name)
+
+
+def callee_has_custom_key(name: str) -> Caveat:
+    """Return the warning about calling a cached function whose key does not cover its code."""
+    what = "may store what {} has cached before an edit, as that has a key="
+    return Caveat(what, name, "Clear both after an edit", name)

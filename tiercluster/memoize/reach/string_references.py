@@ -1,0 +1,278 @@
+"""Finds the globals and the code that a function names only in strings, for a library to look up.
+
+Examples are the table in "select * from sales" and the class in "models.Net". A name that is found
+here by mistake can only make the function recompute too often.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import Path
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final, get_args
+
+from tiercluster.memoize.code.bytecode import Import, Use, analyze
+from tiercluster.memoize.code.libraries import locations_of
+from tiercluster.memoize.code.origins import globals_in, is_user_code, is_user_package, module_name
+from tiercluster.memoize.hashing.states import is_proxy, peek_attribute
+from tiercluster.platforms.paths import os_path
+
+from .variables import closure_of
+
+# The modules whose functions are the methods of a global random generator.
+RANDOM_MODULES: Final = ("random", "numpy.random", "torch")
+
+_DOTTED_NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
+_IMPORT_PATH = re.compile(r"[^\W\d]\w*(?:[.:][^\W\d]\w*)+")
+_FORMULA = re.compile(r"[\w.()+*:, ]*[\w)] *~ *[\w(].*|~ +\w.*")
+_TWO_WORDS = re.compile(r"\b(?!(?:and|or|not|in)\b)\w+ +(?!(?:and|or|not|in)\b)\w")
+_LITERAL_TYPE = re.compile(r"\bLiteral\[[^\]]*\]")
+
+_SQL_QUERY = re.compile(r"(?is)\s*(?:select|from|with)\s.*")
+_SQL_TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias
+_SQL_TABLE_LIST = re.compile(
+    rf'(?i)\b(?:from|join|pivot|summarize)\s+((?:{_SQL_TABLE}\s*,\s*)*"?\w+)'
+)
+_SQL_FIRST_TABLE = re.compile(r"(?i)\b(?:from|join)\s+([^\W\d]\w*)\b(?![.(])")
+# Strings, comments, and the expressions in which "from" does not introduce a table.
+_SQL_WITHOUT_TABLES = re.compile(
+    r"(?i)'[^']*'|--.*|\bdistinct\s+from\b|\b(?:extract|trim|substring)\s*\([^()]*"
+)
+_SQL_CREATED_TABLE = re.compile(
+    r"(?i)\b(\w+)(?:\s*\([\w\s,]*\))?\s+as\b|\b(?:table|view|exists)\s+(\w+)"
+)
+_DUCKDB_DEFAULT_CONNECTION = ("duckdb.sql", "duckdb.execute", "duckdb.query")
+
+
+# --- queries and formulas -----------------------------------------------------------------------
+
+
+class _Language(Enum):
+    """A kind of string whose names a library looks up among its caller's variables."""
+
+    FILTER = auto()  # "age > @LIMIT"
+    EXPRESSION = auto()  # "A * 2"
+    SQL = auto()  # "select * from sales, shops"
+    FORMULA = auto()  # "y ~ scaled(x)"
+
+
+# The identifiers that show that code uses a language. Formulas are recognized by their form alone.
+_IDENTIFIERS_OF_LANGUAGE = {
+    _Language.FILTER: ("query", "eval"),
+    _Language.EXPRESSION: ("pandas.eval", "numexpr.evaluate"),
+    _Language.SQL: ("sql", "duckdb", "SQLContext"),
+}
+
+
+def may_run_queries(identifiers: Collection[str]) -> bool:
+    """Return whether code with these identifiers may evaluate SQL or pandas expressions."""
+    return bool(_languages_indicated_by(identifiers))
+
+
+def globals_named_in(texts: Iterable[str], identifiers: Collection[str]) -> list[Use]:
+    """Return the globals that strings may name, given the identifiers in the surrounding code."""
+    languages = [*_languages_indicated_by(identifiers), _Language.FORMULA]
+    names = {name for text in texts for language in languages for name in _names_in(text, language)}
+    return _as_global_uses(names)
+
+
+def _languages_indicated_by(identifiers: Collection[str]) -> list[_Language]:
+    return [
+        language
+        for language, indicators in _IDENTIFIERS_OF_LANGUAGE.items()
+        if any(indicator in identifiers for indicator in indicators)
+    ]
+
+
+def _names_in(text: str, language: _Language) -> list[str]:
+    """Return the variables that a string refers to, if it is written in the given language."""
+    match language:
+        case _Language.FILTER:
+            return re.findall(r"@(\w+)", text)
+        case _Language.EXPRESSION:
+            is_word_or_prose = text.isidentifier() or _TWO_WORDS.search(text)
+            return [] if is_word_or_prose else _DOTTED_NAME.findall(text)
+        case _Language.SQL:
+            table_lists = _SQL_TABLE_LIST.findall(text)  # such as "sales s, shops"
+            tables = [table for table_list in table_lists for table in table_list.split(",")]
+            return [table.split()[0].strip('"') for table in tables]
+        case _Language.FORMULA:
+            is_formula = "~" in text and _FORMULA.fullmatch(text)
+            return _DOTTED_NAME.findall(text) if is_formula else []
+
+
+def _as_global_uses(dotted_names: Iterable[str]) -> list[Use]:
+    uses = []
+    for dotted_name in sorted(dotted_names):
+        name, *attributes = dotted_name.split(".")
+        uses.append(Use(name, is_global=True, path=tuple(attributes)))
+    return uses
+
+
+def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) -> set[str]:
+    """Return the tables that the queries among these strings read from DuckDB's own storage.
+
+    Tables that the same code seems to create or register are left out.
+    """
+    if not any(function in identifiers for function in _DUCKDB_DEFAULT_CONNECTION):
+        return set()
+
+    tables_read = set[str]()
+    tables_created = set(texts)  # a string may be the name in ``duckdb.register("sales", frame)``
+    for text in texts:
+        if _SQL_QUERY.fullmatch(text):
+            query = _SQL_WITHOUT_TABLES.sub("()", text)
+            tables_read.update(_SQL_FIRST_TABLE.findall(query))
+        for groups in _SQL_CREATED_TABLE.findall(text):
+            tables_created.update(groups)
+
+    return tables_read - tables_created
+
+
+# --- the libraries that a function uses ---------------------------------------------------------
+
+
+def library_identifiers(function: FunctionType) -> set[str]:
+    """Return the libraries and members that a function uses, such as "pandas" and "pandas.eval"."""
+    identifiers = set[str]()
+    for use, full_name in library_uses(function):
+        library = full_name.partition(".")[0].lstrip("_")  # DuckDB's functions are in `_duckdb`
+        member = use.path[0] if use.path else full_name.rpartition(".")[2]
+        identifiers.update([library, f"{library}.{member}"])
+    return identifiers
+
+
+def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
+    """Yield each use of a library's module or callable in a function, with that object's name.
+
+    For ``np.random.rand()``, the name is "numpy".
+    """
+    code = analyze(function.__code__)
+    names_of_locals = {
+        name: _library_name_of(value) for name, value in closure_of(function).items()
+    }
+    for statement in code.imports:
+        # ``import a.b`` assigns the package ``a``.
+        module = statement.module if statement.is_from else statement.module.partition(".")[0]
+        names_of_locals[statement.variable] = ".".join([module, *statement.path])
+
+    for use in code.uses:
+        if use.is_global:
+            full_name = _library_name_of(function.__globals__.get(use.name))
+        else:
+            full_name = names_of_locals.get(use.name)
+        if full_name:
+            yield use, full_name
+
+
+def _library_name_of(value: Any) -> str | None:
+    """Return the full name of a library's module or callable, or None for any other value."""
+    if type(value) in (ModuleType, FunctionType) and is_user_code(value):
+        return None
+    if namespace := globals_in(value):
+        return module_name(namespace)
+    if not callable(value) or is_proxy(type(value)):
+        return None
+
+    # A function such as `random.choice` is really a method, and does not know its module.
+    name = str(peek_attribute(value, "__name__"))
+    for random_module in RANDOM_MODULES:
+        if globals_in(sys.modules.get(random_module)).get(name) is value:
+            return f"{random_module}.{name}"
+
+    # Any other method belongs to an object, and must not be taken for a function of the module.
+    module = None if type(value) is MethodType else peek_attribute(value, "__module__")
+    return f"{module}.{name}"
+
+
+# --- quoted annotations -------------------------------------------------------------------------
+
+
+def globals_in_quoted_hints(hints: Iterable[Any]) -> list[Use]:
+    """Return the globals that the quoted parts of annotations name, as in ``list["Order"]``."""
+    names = set[str]()
+    for hint in hints:
+        for text in _quoted_parts_of(hint):
+            without_literals = _LITERAL_TYPE.sub("", text)
+            names.update(_DOTTED_NAME.findall(without_literals))
+    return _as_global_uses(names)
+
+
+def _quoted_parts_of(hint: Any) -> Iterator[str]:
+    """Yield the types in an annotation that are written as strings."""
+    form = type(hint).__name__
+    if type(hint) is str:
+        yield hint
+    elif form == "ForwardRef":
+        yield hint.__forward_arg__
+    elif form == "_AnnotatedAlias":
+        annotated_type = get_args(hint)[0]  # the other arguments are metadata
+        yield from _quoted_parts_of(annotated_type)
+    elif form != "_LiteralGenericAlias":  # the strings in a `Literal` are values
+        for argument in get_args(hint):
+            yield from _quoted_parts_of(argument)
+
+
+# --- import paths -------------------------------------------------------------------------------
+
+
+def imports_named_in(texts: Iterable[str]) -> Iterator[Import]:
+    """Yield an import for each string that names a user's definition, like "jobs.daily:run".
+
+    This searches source files, so that the result does not depend on what has been imported.
+    """
+    is_user_package_by_name: dict[str, bool] = {}
+    import_paths = [text for text in texts if _IMPORT_PATH.fullmatch(text)]
+
+    for import_path in sorted(import_paths):
+        parts = re.split("[.:]", import_path)
+        package = parts[0]
+        with suppress(ImportError, ValueError, OSError):
+            if package not in is_user_package_by_name:
+                is_user_package_by_name[package] = is_user_package(package)
+            if is_user_package_by_name[package] and (statement := _find_definition(parts)):
+                yield statement
+
+
+def _find_definition(parts: Sequence[str]) -> Import | None:
+    """Return the import that a split name such as ["jobs", "daily", "run"] stands for, if any."""
+    for location in locations_of(parts[0]):
+        file, module_length = _find_innermost_module(location, parts)
+        name = parts[module_length]
+
+        # Look for a line at the top level that defines, imports or assigns the name.
+        definition = rf"(?m)^(?:(?:async )?def |class |from .* import .*\b)?{name}\b"
+        if re.search(definition.encode(), file.read_bytes()):
+            module = ".".join(parts[:module_length])
+            return Import(module, level=0, is_from=True, path=(name,), variable=name)
+    return None
+
+
+def _find_innermost_module(location: str, parts: Sequence[str]) -> tuple[Path, int]:
+    """Follow a split dotted name from its package's location, as long as the parts are modules.
+
+    The last part is never taken for a module.
+
+    Returns:
+        The source file of the innermost module, and the number of parts in that module's name.
+    """
+    path = location
+    module_length = 1
+    for part in parts[1:-1]:
+        if not os_path.isdir(path):
+            break
+        child = os_path.join(path, part)
+        if os_path.isdir(child):
+            path = child
+        elif os_path.exists(f"{child}.py"):
+            path = f"{child}.py"
+        else:
+            break
+        module_length += 1
+
+    file = Path(path, "__init__.py") if os_path.isdir(path) else Path(path)
+    return file, module_length

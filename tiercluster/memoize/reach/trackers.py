@@ -1,0 +1,180 @@
+"""Recognizes methods that only do bookkeeping, such as those of a cost tracker or a rate limiter.
+
+Such a method returns nothing and changes only its own object. Like ``calls += 1``, the attributes
+that it updates cannot affect the result of a caller that reads nothing else of the object. So they
+are left out of the caller's cache key.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.writes import RECORDERS
+from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.states import peek_attribute
+from tiercluster.values.classes import MAX_CLASSES, attributes, native_base
+
+from .uses import first_member_of, may_change, static_attribute
+from .variables import CONTAINERS, MISSING
+
+_LOCAL_LOADS = ("LOAD_FAST", "LOAD_DEREF", "STORE_FAST_LOAD_FAST")
+_HARMLESS_MODULES = ("time", "datetime", "asyncio", "math", "logging")
+_HARMLESS_BUILTINS = ("min", "max", "len", "sum", "abs", "round", "int", "float", "print")
+
+
+def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
+    """Return the attributes of ``value`` that a call such as ``tracker.add(cost)`` updates.
+
+    The set is empty unless the method in ``use``, and each method that it calls in turn, returns
+    nothing and changes only its own object.
+    """
+    kind: type = type(value)
+    methods = methods_called_by(use)
+    if not methods or not _is_ordinary_user_class(kind):
+        return set()
+
+    instance_attributes = attributes(value)
+    updated = set()
+    for method_name in methods:  # the loop appends the methods that these call
+        if method_name in instance_attributes:
+            return set()  # a callback that is stored in the object could do anything
+        uses_of_self = _uses_of_self(static_attribute(kind, (method_name,)))
+        if uses_of_self is None:
+            return set()
+
+        for self_use in uses_of_self:
+            name = first_member_of(self_use)
+            if not _is_plain_data(static_attribute(value, (name,))):
+                if name not in methods:
+                    methods.append(name)  # anything else is checked as a method
+            elif self_use.access is Access.WRITE or self_use.path[-1] in RECORDERS:
+                updated.add(name)
+
+    return updated.intersection(instance_attributes)
+
+
+def methods_called_by(use: Use) -> list[str]:
+    """Return the methods that a use may call on the variable itself, by name or by ``with``."""
+    if not use.path:
+        return list(use.context_methods)
+    return list(use.path) if len(use.path) == 1 else []
+
+
+def _is_ordinary_user_class(kind: type) -> bool:
+    is_pure_python = native_base(kind) is object
+    return is_pure_python and is_user_code(kind) and not hasattr(kind, "__cache_key__")
+
+
+def _is_plain_data(value: Any) -> bool:
+    kind: type = type(value)
+    return kind in PRIMITIVES or kind in CONTAINERS or is_inert(kind)
+
+
+def _uses_of_self(method: Any) -> list[Use] | None:
+    """Return what a method does with its own object, or None if it may affect anything else."""
+    if type(method) is not FunctionType:
+        return None
+    code = method.__code__
+    if method.__closure__ or code.co_argcount == 0 or _may_pass_data_to_caller(code):
+        return None
+
+    self_name = code.co_varnames[0]
+    uses_of_self = []
+    for use in analyze(code).uses:
+        # The longest path that stays within the object is one like ``self.log.append``.
+        if use.name == self_name and len(use.path) <= 2:
+            uses_of_self.append(use)
+        elif not _is_harmless(use, method):
+            return None
+    return uses_of_self
+
+
+def _is_harmless(use: Use, method: FunctionType) -> bool:
+    """Return whether a method's use of a variable other than ``self`` cannot leak any state."""
+    if use.access is Access.WRITE:
+        # Assigning a local variable is harmless, unlike assigning a global, attribute or item.
+        return not use.is_global and not use.target
+    if use.is_global:
+        return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
+
+    # Reading an argument is harmless, but calling one of its methods may change it.
+    members = set(use.path) - {ITEM, "get"}
+    return members.isdisjoint(_called_methods(method.__code__))
+
+
+def _is_harmless_global(value: Any, use: Use) -> bool:
+    """Return whether a global is a logger, data that is only read, or something like `time`."""
+    if value is MISSING:
+        return use.name in _HARMLESS_BUILTINS
+    kind: type = type(value)
+    if _is_plain_data(value):
+        return is_inert(kind) or not may_change(value, use)
+    module = value.__name__ if kind is ModuleType else peek_attribute(value, "__module__")
+    return module in _HARMLESS_MODULES
+
+
+@lru_cache(MAX_CLASSES)
+def _may_pass_data_to_caller(code: CodeType) -> bool:
+    """Return whether code may return or yield a value, raise, or act through an argument."""
+    if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        return True
+
+    for previous, current in pairwise(_instructions(code)):
+        if current.opname == "RAISE_VARARGS":
+            return True
+        if _returns_value(previous, current) or _calls_local_variable(previous, current):
+            return True
+        # If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list.
+        if previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname:
+            return True
+    return False
+
+
+def _returns_value(previous: dis.Instruction, current: dis.Instruction) -> bool:
+    """Return whether the current instruction may return something other than None."""
+    if current.opname == "RETURN_CONST":
+        return current.argval is not None
+    if current.opname != "RETURN_VALUE":
+        return False
+    has_loaded_none = previous.opname == "LOAD_CONST" and previous.argval is None
+    return not has_loaded_none or current.is_jump_target  # a jump may bring another value
+
+
+def _calls_local_variable(previous: dis.Instruction, current: dis.Instruction) -> bool:
+    """Return whether two instructions prepare the call of a local variable, such as a callback."""
+    # A call needs a NULL on the stack next to the callable. Python 3.13 has swapped the two.
+    if sys.version_info >= (3, 13):
+        load, push_null = previous, current
+    else:
+        load, push_null = current, previous
+    return push_null.opname == "PUSH_NULL" and load.opname.startswith(_LOCAL_LOADS)
+
+
+@lru_cache(MAX_CLASSES)
+def _called_methods(code: CodeType) -> frozenset[str]:
+    """Return the names of the methods that code calls, on any object."""
+    return frozenset(
+        instruction.argval
+        for instruction in _instructions(code)
+        if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr
+    )
+
+
+def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions of code, and those of its comprehensions without their returns."""
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            for instruction in _instructions(constant):
+                if "RETURN" not in instruction.opname:
+                    yield instruction

@@ -1,0 +1,103 @@
+"""The options of a cached function that decide which code and variables its key includes."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from fnmatch import fnmatchcase
+from types import FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.memoize.hashing.fingerprints import HashBy, StandsFor
+from tiercluster.memoize.inputs.depends_on import DependsOn
+
+# These attributes are hashed only if some code reads them, either directly or through one of the
+# listed names. Otherwise, editing a docstring would invalidate results.
+INTROSPECTED: Final = {
+    "__doc__": ("getdoc", "model_json_schema"),
+    "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
+    "__subclasses__": (),
+}
+
+
+class Tracking(NamedTuple):
+    """The options of a cached function that decide what its key includes.
+
+    Attributes:
+        untracked: Patterns for the names to leave out.
+        hash_by: For some classes, a function that returns the value to hash instead.
+        ignored: The parameters whose arguments and defaults are left out.
+        depends_on: The option of that name, if given.
+        introspected: The `INTROSPECTED` attributes that the cached function reads. This is set only
+            for hashing the classes and functions in its arguments.
+        function_name: The name of the cached function.
+    """
+
+    untracked: frozenset[str] = frozenset()
+    hash_by: HashBy = {}
+    ignored: frozenset[str] = frozenset()
+    depends_on: DependsOn | None = None
+    introspected: frozenset[str] = frozenset()
+    function_name: str = ""
+
+    def is_untracked(self, *names: str) -> bool:
+        """Return whether any of the names matches a pattern in ``untracked``."""
+        return any(fnmatchcase(name, pattern) for pattern in self.untracked for name in names)
+
+    def is_variable_untracked(self, qualified_name: str, value: Any = None) -> bool:
+        """Return whether a pattern in ``untracked`` matches a variable.
+
+        A pattern may match the variable's name, with or without its module, or the full name of the
+        function or class that the variable holds.
+        """
+        short_name = qualified_name.rpartition(".")[2]
+        names = [qualified_name, short_name]
+        if issubclass(type(value), FunctionType | type | Tracked):
+            names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")
+        return self.is_untracked(*names)
+
+
+class Tracked(StandsFor):
+    """The base class of cached functions.
+
+    When one cached function calls another, the options of the inner function also apply to its
+    share of the outer function's key.
+    """
+
+    def _tracking(self) -> Tracking:
+        raise NotImplementedError
+
+    def _become(self, new: Any) -> None:
+        """Take on the code and the options of a reloaded definition."""
+        raise NotImplementedError
+
+    def _has_custom_key(self) -> bool:
+        raise NotImplementedError
+
+
+class IfUnhashable(Enum):
+    """What to do about a variable whose value cannot be hashed exactly."""
+
+    RAISE = auto()  # the variable may be all that distinguishes two functions from one factory
+    WARN = auto()
+    IGNORE = auto()  # the variable is a library's internal state
+
+
+class Context(NamedTuple):
+    """The rules for hashing a variable, which depend on the code that leads to it."""
+
+    if_unhashable: IfUnhashable
+    tracking: Tracking
+
+    def warning_if_unhashable(self) -> Context:
+        return Context(IfUnhashable.WARN, self.tracking)
+
+    def ignoring_unhashable(self) -> Context:
+        return Context(IfUnhashable.IGNORE, self.tracking)
+
+
+class UnhashableVariable(TypeError):
+    """A variable that must be part of the key cannot be hashed."""
+
+    def __init__(self, name: str, label: str, reason: object) -> None:
+        super().__init__(f"{label}: {reason}")
+        self.name = name

@@ -1,0 +1,117 @@
+"""Chooses the cheapest reliable way to detect that a variable has changed since it was hashed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.hashing.constants import CONSTANTS
+from tiercluster.memoize.hashing.fingerprints import HashBy, Scope
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.memoize.reach.descriptions import UnguardedDescription, VariableDescription
+from tiercluster.memoize.reach.guards import Guards, WeakGuards
+from tiercluster.memoize.reach.selections import Selection
+
+
+class HashOptions(NamedTuple):
+    """The arguments of a `VariableDescription`, kept so that a variable can be hashed again."""
+
+    labels: Labels
+    hash_by: HashBy
+    checkout: str
+    is_strict: bool
+    large_packages: Collection[str]
+    scope: Scope
+
+    def factory_for(self, kind: type[VariableDescription]) -> Callable[[], VariableDescription]:
+        return partial(kind, **self._asdict())
+
+
+class HashedValue(NamedTuple):
+    """A variable's value that has just been hashed.
+
+    Attributes:
+        getter: Returns the value as it is at a later time.
+        selection: The lookups that led to the value, if it is only a part of the variable.
+        description: The object that has hashed the value.
+    """
+
+    value: Any
+    digest: bytes
+    getter: Callable[[], Any]
+    selection: Selection | None
+    description: VariableDescription
+
+
+def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
+    """Add checks to ``guards`` that will fail once a variable no longer has its present hash."""
+    description = hashed.description
+    getter = hashed.getter
+
+    constant = description.find_constant(hashed.value)
+    if constant and not constant.variables:
+        # The user has promised that the value will not change, so its identity is enough.
+        guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
+    elif description.is_volatile:
+        # The value can change while it holds the same objects, as an array can.
+        new_description = options.factory_for(UnguardedDescription)
+        is_unchanged = partial(_has_digest, new_description, getter, hashed.digest)
+        guards.expect(is_unchanged, value=True)
+    elif description.has_constant:
+        # Ordinary guards would keep a large constant alive after the program has dropped it.
+        reselect = hashed.selection.repeat if hashed.selection else None
+        renew = partial(_renew_guards, options, getter, reselect, hashed.digest)
+        guards.expect(WeakGuards(renew).all_pass, value=True)
+    else:
+        _add_identity_checks(guards, hashed)
+
+
+def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
+    """Add checks that a variable, and the containers in it, still hold the very same objects."""
+    if hashed.selection:
+        guards.extend(hashed.selection.guards)
+    else:
+        guards.expect(hashed.getter, hashed.value)
+
+    content_guards = hashed.description.guards
+    if not content_guards.is_empty:
+        # If the value is declared constant later, hash it again to get rid of these checks.
+        get_constant = partial(CONSTANTS.get, id(hashed.value))
+        guards.expect(get_constant, get_constant())
+        guards.extend(content_guards)
+
+
+def _has_digest(
+    new_description: Callable[[], VariableDescription], getter: Callable[[], Any], digest: bytes
+) -> bool:
+    try:
+        return new_description().digest(getter()) == digest
+    except TypeError:
+        return False
+
+
+def _renew_guards(
+    options: HashOptions,
+    getter: Callable[[], Any],
+    reselect: Callable[[], Selection] | None,
+    digest: bytes,
+) -> Guards | None:
+    """Hash a variable again after its guards were garbage-collected, and return new guards.
+
+    Return None if the variable has changed, or if guards can no longer detect its changes.
+    """
+    new_description = options.factory_for(VariableDescription)
+    description = new_description()
+    selection = reselect() if reselect else None
+    value = selection.value_to_hash() if selection else getter()
+    try:
+        is_unchanged = description.digest(value) == digest
+    except TypeError:
+        return None
+    if not is_unchanged or description.is_volatile:
+        return None
+
+    guards = Guards()
+    _add_identity_checks(guards, HashedValue(value, digest, getter, selection, description))
+    return guards

@@ -1,0 +1,144 @@
+"""Adds a user's class to a cache key, with its bases, fields, methods and other members."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from functools import partial
+from typing import Any
+
+from tiercluster.memoize.code.origins import globals_in
+from tiercluster.memoize.reach import messages
+from tiercluster.memoize.reach.findings import VariableRef
+from tiercluster.memoize.reach.members import (
+    annotations_of,
+    declared_fields,
+    is_generated_member,
+    is_library_name_table,
+    is_special_data,
+    libraries_of_bases,
+    libraries_with_fields_in,
+    package_of_member,
+    unwrap_descriptor,
+)
+from tiercluster.memoize.reach.tracking import Context
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.values.classes import module_of
+
+from .introspection import Introspection
+from .state import WalkState
+from .variables import VariableHasher
+
+
+class ClassAnalyzer:
+    """Adds the parts of classes to the findings of a walk."""
+
+    def __init__(
+        self, state: WalkState, variables: VariableHasher, introspection: Introspection
+    ) -> None:
+        self._state = state
+        self._findings = state.findings
+        self._guards = state.guards
+        self._variables = variables
+        self._introspection = introspection
+
+    def analyze(self, symbol: Symbol, kind: type, context: Context) -> str:
+        """Add a class to the key, and return the label of its definition.
+
+        All members are included, whether or not the user's code names them, since a library may
+        call any of them.
+        """
+        self._findings.definitions.classes.append(kind)
+        self._findings.definitions.class_labels[id(kind)] = str(symbol)
+
+        bases = self._guards.watch_attribute(kind, "__bases__")
+        outline = (type(kind), bases, declared_fields(kind))
+        self._guards.watch_contents(vars(kind))
+        if issubclass(kind, tuple):  # a named tuple keeps the defaults of its fields here
+            self._guards.watch_attribute(kind.__new__, "__defaults__")
+
+        self._introspection.add_metadata_if_read(symbol, kind, context)
+        self._add_subclasses_if_read(symbol, kind, context)
+        self._add_annotations(kind, context)
+        self._add_members(symbol, kind, context)
+
+        return self._variables.add_value(
+            f"the definition of {symbol}", outline, context.ignoring_unhashable(), owner=kind
+        )
+
+    def _add_subclasses_if_read(self, symbol: Symbol, kind: type, context: Context) -> None:
+        subclasses = VariableRef(
+            symbol=Symbol(SymbolKind.OTHER, f"subclasses of {symbol}"),
+            getter=partial(type.__subclasses__, kind),
+            context=context,
+            owner=kind,
+        )
+        self._state.defer_until_read("__subclasses__", partial(self._variables.add, subclasses))
+
+    def _add_annotations(self, kind: type, context: Context) -> None:
+        annotations = annotations_of(kind)
+        namespace = globals_in(sys.modules.get(module_of(kind)))
+        self._introspection.add_quoted_types(namespace, annotations.values(), context)
+
+        # A library may fill these fields from environment variables of the same names.
+        self._findings.names.read.update(annotations)
+
+    def _add_members(self, class_symbol: Symbol, kind: type, context: Context) -> None:
+        """Add the methods and class attributes that the user has written to the key."""
+        base_libraries = libraries_of_bases(kind)
+        field_libraries = libraries_with_fields_in(kind)
+
+        for name, member in sorted(vars(kind).items()):
+            qualified_name = f"{class_symbol.name}.{name}"
+            if is_generated_member(kind, name, member):
+                continue
+            if context.tracking.is_variable_untracked(qualified_name):
+                continue
+
+            self._guards.expect(partial(vars(kind).get, name), member)
+            content = unwrap_descriptor(member)
+            if base_libraries and is_library_name_table(kind, name, member):
+                # The order of such a dict may differ between processes.
+                self._guards.watch_contents(member, dict.values(member))
+                content = dict(sorted(dict.items(member)))
+
+            symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
+            variable = VariableRef(symbol, partial(_identity, content), context, kind, name)
+            self._add_member(variable, member, base_libraries, field_libraries)
+
+    def _add_member(
+        self,
+        variable: VariableRef,
+        member: Any,
+        base_libraries: Collection[str],
+        field_libraries: Collection[str],
+    ) -> None:
+        """Add one class member to the key: now, once some code reads it, or never.
+
+        Args:
+            variable: The member's name and content.
+            member: The member as it is stored in the class.
+            base_libraries: The libraries that the class inherits from.
+            field_libraries: Those that have put fields into the class, such as an ORM's columns.
+        """
+        name = variable.name
+        is_private = name.startswith("_")
+        package = package_of_member(member)
+        add_to_key = partial(self._variables.add, variable)
+
+        if package is not None and package in field_libraries:
+            # Such a field leads to all of the library's state, so it cannot be hashed.
+            if not is_private and package not in variable.context.tracking.untracked:
+                self._findings.warnings.general.append(messages.unnoticed_fields(package))
+        elif type(member) in (int, float):
+            # A number may be a counter of calls or instances.
+            self._state.defer_until_read(name, add_to_key, is_number=True)
+        elif is_special_data(name, member) or (is_private and package in base_libraries):
+            # This is probably a library's internal bookkeeping.
+            self._state.defer_until_read(name, add_to_key)
+        else:
+            add_to_key()
+
+
+def _identity(value: Any) -> Any:
+    return value

@@ -1,0 +1,355 @@
+"""Adds a function to a cache key, with its code and the variables that the code refers to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from types import FunctionType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze
+from tiercluster.memoize.code.origins import (
+    file_of,
+    innermost,
+    is_user_code,
+    module_name,
+    portable_path,
+)
+from tiercluster.memoize.code.writes import FILLERS
+from tiercluster.memoize.hashing.states import peek_attribute
+from tiercluster.memoize.reach import messages
+from tiercluster.memoize.reach.findings import VariableRef
+from tiercluster.memoize.reach.string_references import imports_named_in
+from tiercluster.memoize.reach.tracking import INTROSPECTED, Context, IfUnhashable, Tracked
+from tiercluster.memoize.reach.uses import (
+    WrittenParts,
+    can_read_any_variable,
+    fixed_attributes_of,
+    log_parameters,
+    written_closure_parts,
+)
+from tiercluster.memoize.reach.variables import MISSING, cell_content, closure_cells, closure_of
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.values.allowed import is_special
+from tiercluster.values.classes import SCRIPT
+
+from .introspection import Introspection
+from .local_imports import LocalImports
+from .partial_reads import PartialReads
+from .queries import QueryStrings
+from .references import ReferenceResolver
+from .state import WalkState
+from .variables import VariableHasher
+
+
+@dataclass(kw_only=True)
+class FunctionAnalyzer:
+    """Adds the parts of functions to the findings of a walk.
+
+    The ``analyze`` methods take the label under which the function is hashed. They return a
+    description of the function, which refers to its variables by their labels.
+    """
+
+    state: WalkState
+    variables: VariableHasher
+    partial_reads: PartialReads
+    references: ReferenceResolver
+    introspection: Introspection
+    queries: QueryStrings
+    local_imports: LocalImports
+
+    def analyze(self, label: str, function: FunctionType, context: Context) -> list[Any]:
+        """Add everything that a function refers to, and return a description of the function."""
+        guards = self.state.guards
+        code = analyze(guards.watch_attribute(function, "__code__"))
+        if function.__closure__:
+            # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
+            guards.watch_attribute(function, "__closure__")
+
+        if not is_user_code(function):
+            return self._analyze_library_function(label, function, code, context)
+
+        if context.if_unhashable is IfUnhashable.IGNORE:
+            # A library's object has led here, but the variables from here on are the user's.
+            context = context.warning_if_unhashable()
+        return self._analyze_user_function(label, function, code, context)
+
+    # --- the user's functions -------------------------------------------------------------------
+
+    def _analyze_user_function(
+        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+    ) -> list[Any]:
+        """Add the variables and imports of a user's function, and return a description of it."""
+        state = self.state
+        state.budget.spend(state.current_package, code.size)
+        state.findings.definitions.functions.append(function)
+
+        # A lookup such as ``rates[country]`` can be followed only if its key will be known.
+        known_keys = state.index_parameters if function is state.origin.root else ()
+        code = code._replace(uses=tuple(use.with_known_keys(known_keys) for use in code.uses))
+        global_uses = [use for use in code.uses if use.is_global]
+        names = code.mentioned | {use.name for use in global_uses}
+
+        self._note_names(code, names)
+        self._note_writes(label, code)
+        strings = self.queries.collect(function, names, context)
+        imports = [*code.imports, *imports_named_in(strings)]
+
+        self._add_defaults(label, function, context)
+        self._add_attributes_if_read(label, function, context)
+        self.introspection.add_metadata_if_read(label, function, context)
+
+        return [
+            code.digest,
+            state.guards.watch_attribute(function, "__name__"),  # pandas names a column after it
+            self._script_path(function),
+            self._add_closure(label, function, code.uses, context),
+            [self.references.add_global(function.__globals__, use, context) for use in global_uses],
+            [self.local_imports.add(function, code, statement, context) for statement in imports],
+        ]
+
+    def _script_path(self, function: FunctionType) -> str | None:
+        """Return the file of a function in the script, since all scripts have one module name."""
+        if module_name(function.__globals__) != SCRIPT:
+            return None
+        path = file_of(function.__globals__)
+        return portable_path(path, self.state.origin.checkout) if path else None
+
+    def _note_names(self, code: CodeAnalysis, names: frozenset[str]) -> None:
+        """Record the names and strings in a function, which show what else it may read."""
+        findings = self.state.findings
+        findings.names.possible_attributes |= code.mentioned
+        findings.names.read |= code.names_read
+        findings.files.strings |= code.strings
+
+        # For example, a call of `inspect.getdoc` reads ``__doc__``.
+        for attribute, accessors in INTROSPECTED.items():
+            if not names.isdisjoint(accessors):
+                findings.names.possible_attributes.add(attribute)
+
+        if can_read_any_variable(code):
+            self.partial_reads.code_reads_frames = True
+
+    def _note_writes(self, label: str, code: CodeAnalysis) -> None:
+        """Record the names of the variables and attributes that a function may assign or mutate."""
+        writes = self.state.findings.writes
+        for name in code.assigned:
+            writes.writers[name].add(label)
+            writes.assigners[name].add(label)
+        self.state.incremented_attributes |= code.incremented
+
+        # The assigned names also include closure variables, and attributes such as ``self.rate``.
+        assigned_attributes = {use.target for use in code.uses} - code.incremented
+        writes.altered_globals |= code.assigned - code.rebound - assigned_attributes
+
+        # Now the mutations, such as ``self.memo[key] = ...`` or ``seen.add(key)``.
+        for use in code.uses:
+            calls_filling_method = bool(use.path) and use.path[-1] in FILLERS
+            if use.access is not Access.WRITE and not calls_filling_method:
+                continue
+            for name in (use.name, *use.path):
+                writes.writers[name].add(label)
+            if use.is_global:
+                writes.altered_globals.update([use.name, *use.path, use.target])
+
+    # --- functions that a library has made ------------------------------------------------------
+
+    def _analyze_library_function(
+        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+    ) -> list[Any]:
+        """Describe a function that a library has created, usually the wrapper of a decorator.
+
+        The closure of such a function holds the user's function and options, so it is added to the
+        key. State that the wrapper changes, such as a count of retries, is left out.
+        """
+        self.state.labels.modules.add(module_name(function.__globals__))
+        lenient = context.ignoring_unhashable()
+        is_strict = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
+
+        wrapped = vars(function).get("__wrapped__")
+        if wrapped:
+            self.variables.add_value(f"what {label} wraps", wrapped, context, owner=function)
+            self.introspection.add_wrapped_annotations(label, function, innermost(wrapped), lenient)
+
+        if is_strict and not wrapped:
+            # The function is an argument, and only its closure identifies it. Omit nothing.
+            written_parts = {}
+            self._add_defaults(label, function, context)
+        else:
+            written_parts = written_closure_parts(code, closure_of(function))
+            self._add_defaults(label, function, lenient)
+            self._add_decorator_options(label, function, written_parts, lenient)
+
+            # After ``predict = load_model(name)``, the closure holds the user's model.
+            holds_user_data = not wrapped and context.if_unhashable is not IfUnhashable.IGNORE
+            context = context.warning_if_unhashable() if holds_user_data else lenient
+
+        whole_reads = [use._replace(route=()) for use in code.uses if use.name not in written_parts]
+        closure_labels = self._add_closure(label, function, whole_reads, context)
+        # An argument also needs its code, since a factory may define several functions of one name.
+        return [code.digest if is_strict else False, *closure_labels]
+
+    def _add_decorator_options(
+        self,
+        label: str,
+        wrapper: FunctionType,
+        written_parts: Mapping[str, WrittenParts],
+        context: Context,
+    ) -> None:
+        """Add the options in a decorator's objects, without the statistics that they also hold.
+
+        ``written_parts`` tells which parts of each closure variable the wrapper changes.
+        """
+        for name, value in closure_of(wrapper).items():
+            if name not in written_parts:
+                continue  # this variable is hashed whole
+
+            for option in fixed_attributes_of(value, written_parts[name]):
+                self.state.note_possible_write(option)
+                variable = VariableRef(
+                    symbol=Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}"),
+                    getter=partial(peek_attribute, value, option, MISSING),
+                    context=context,
+                    owner=value,
+                    name=option,
+                )
+                self.variables.add(variable)
+
+    # --- cached functions -----------------------------------------------------------------------
+
+    def analyze_cached(self, label: str, function: Tracked, caller_context: Context) -> str:
+        """Add a cached function that other code calls, applying the options of both functions."""
+        self.state.guards.watch_attribute(function, "__wrapped__")
+        own_options = function._tracking()
+        version = function._stands_for()
+
+        caller_options = caller_context.tracking
+        combined_options = own_options._replace(
+            untracked=own_options.untracked | caller_options.untracked,
+            hash_by={**own_options.hash_by, **caller_options.hash_by},
+        )
+        context = Context(caller_context.if_unhashable, combined_options)
+
+        if function._has_custom_key():
+            name = getattr(function, "__name__", label)
+            self.state.findings.warnings.general.append(messages.callee_has_custom_key(name))
+
+        self.add_code_in_options(label, context, owner=function)
+        self._add_attributes_if_read(label, function, context)
+        return self.variables.add_value(f"the version in {label}", version, context, owner=function)
+
+    def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
+        """Add the code in a cached function's ``hash_by`` and ``depends_on`` options to the key."""
+        depends_on = context.tracking.depends_on
+        dependencies = self.state.findings.dependencies
+        if depends_on is not None and depends_on not in dependencies:
+            dependencies.append(depends_on)
+
+        # A function in ``hash_by`` is called for each key, and its result reflects any variables
+        # that it reads. So its own instructions are enough.
+        rule_code = [getattr(rule, "__code__", rule) for rule in context.tracking.hash_by.values()]
+        dependency_code = depends_on.code if depends_on is not None else None
+        if rule_code or dependency_code:
+            self.variables.add_value(
+                f"the functions in {label}",
+                (rule_code, dependency_code),
+                context.ignoring_unhashable(),
+                owner=owner,
+            )
+
+    # --- the values that any function holds -----------------------------------------------------
+
+    def _add_closure(
+        self, label: str, function: FunctionType, uses: Sequence[Use], context: Context
+    ) -> list[str | None]:
+        """Add what the ``uses`` read of a function's closure variables, and return the labels."""
+        labels = []
+        for name, cell in closure_cells(function).items():
+            if name in context.tracking.untracked:
+                continue
+
+            variable = VariableRef(
+                symbol=Symbol(SymbolKind.VARIABLE, f"{name} of {label}"),
+                getter=partial(cell_content, cell),
+                context=context,
+                owner=cell,
+                name=name,
+            )
+            for use in uses:
+                if use.name == name and not use.is_global:
+                    labels.append(self.references.add_use(variable, use))
+        return labels
+
+    def _add_defaults(self, label: str, function: FunctionType, context: Context) -> None:
+        """Add the default values of a function's parameters to the key."""
+        is_cached_function = function is self.state.cached_function
+        omitted = context.tracking.untracked
+        if is_cached_function:
+            omitted |= self.state.origin.tracking.ignored
+
+        # Functions from one factory may differ only in their defaults, which must then be hashed
+        # exactly. For other functions, a warning is enough.
+        is_from_factory = not is_cached_function and "<" in function.__code__.co_qualname
+        if context.if_unhashable is IfUnhashable.RAISE and not is_from_factory:
+            context = context.warning_if_unhashable()
+
+        defaults = self._watch_defaults(function)
+        for name in sorted(defaults.keys() - omitted):
+            variable = VariableRef(
+                symbol=Symbol(SymbolKind.DEFAULT, f"{name} of {label}"),
+                getter=partial(defaults.get, name),
+                context=context,
+                owner=function,
+                name=name,
+                is_log=name in log_parameters(function),
+            )
+            self.variables.add(variable)
+
+    def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
+        """Return a function's defaults by parameter name, and watch them for replacement."""
+        guards = self.state.guards
+        code = function.__code__
+        defaults: dict[str, Any] = {}
+
+        if code.co_argcount:
+            values = guards.watch_attribute(function, "__defaults__") or ()
+            names = code.co_varnames[: code.co_argcount]
+            # The values belong to the last parameters.
+            defaults.update(zip(reversed(names), reversed(values), strict=False))
+
+        if code.co_kwonlyargcount:
+            keyword_defaults = guards.watch_attribute(function, "__kwdefaults__")
+            if keyword_defaults:
+                guards.watch_contents(keyword_defaults.values())
+                defaults.update(keyword_defaults)
+        return defaults
+
+    def _add_attributes_if_read(self, label: str, function: Any, context: Context) -> None:
+        """Add each attribute of a function to the key if any code reads an attribute of that name.
+
+        The other attributes are usually call counters, or the bookkeeping of decorators.
+        """
+        attributes = self.state.guards.watch_attribute(function, "__dict__")
+        self.state.guards.watch_contents(attributes)
+
+        names = {*attributes, *_attributes_set_by_itself(function)}
+        for name in sorted(names - context.tracking.untracked):
+            if is_special(name) and name != "__wrapped__":
+                continue
+            variable = VariableRef(
+                symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of {label}"),
+                getter=partial(attributes.get, name, MISSING),
+                context=context,
+                owner=attributes,
+                name=name,
+            )
+            self.state.defer_until_read(name, partial(self.variables.add, variable))
+
+
+def _attributes_set_by_itself(function: Any) -> set[str]:
+    """Return the attributes that a function gives itself, as in ``get_model.model = load()``."""
+    if type(function) is not FunctionType:
+        return set()
+    own_uses = [use for use in analyze(function.__code__).uses if use.name == function.__name__]
+    return {use.target for use in own_uses if use.target and not use.path}

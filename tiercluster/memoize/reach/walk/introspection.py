@@ -1,0 +1,91 @@
+"""Adds docstrings and annotations to a cache key if some code reads them, as to build a prompt."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from types import FunctionType
+from typing import Any, get_args
+
+from tiercluster.memoize.code.origins import module_name
+from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.reach.findings import VariableRef
+from tiercluster.memoize.reach.members import annotations_of
+from tiercluster.memoize.reach.string_references import globals_in_quoted_hints
+from tiercluster.memoize.reach.tracking import Context
+from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+
+from .references import ReferenceResolver
+from .state import QueuedDefinition, WalkState
+from .variables import VariableHasher
+
+
+class Introspection:
+    """Adds the docstrings and annotations of functions and classes to the findings of a walk."""
+
+    def __init__(
+        self, state: WalkState, variables: VariableHasher, references: ReferenceResolver
+    ) -> None:
+        self._state = state
+        self._variables = variables
+        self._references = references
+
+    def add_metadata_if_read(self, label: str, definition: Any, context: Context) -> None:
+        """Add a definition's docstring and annotations, but only if any code reads such things."""
+        for name in ("__doc__", "__annotations__"):
+            attribute = VariableRef(
+                symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
+                getter=partial(getattr, definition, name, None),
+                context=context.warning_if_unhashable(),
+                owner=definition,
+                name=name,
+            )
+            self._state.defer_until_read(name, partial(self._variables.add, attribute))
+
+        if type(definition) is FunctionType:
+            add_quoted_types = partial(self._add_quoted_types_of, definition, context)
+            self._state.defer_until_read("__annotations__", add_quoted_types)
+
+    def add_wrapped_annotations(
+        self, label: str, wrapper: FunctionType, wrapped: Any, context: Context
+    ) -> None:
+        """Add a decorated function's annotations, by which a library may convert its values."""
+        if type(wrapped) is not FunctionType:
+            return
+        hints = annotations_of(wrapped)
+        if not hints:
+            return
+
+        self._state.guards.watch_attribute(wrapped, "__annotations__")
+        self._variables.add_value(f"the annotations of {label}", hints, context, owner=wrapper)
+        self._add_quoted_types_of(wrapped, context)
+
+    def _add_quoted_types_of(self, function: FunctionType, context: Context) -> None:
+        self.add_quoted_types(function.__globals__, annotations_of(function).values(), context)
+
+    def add_quoted_types(
+        self, namespace: dict[str, Any], hints: Iterable[Any], context: Context
+    ) -> None:
+        """Add the classes and type aliases that annotations such as ``"list[Order]"`` refer to."""
+        for use in globals_in_quoted_hints(hints):
+            global_value = namespace.get(use.name)
+            named_type = static_attribute(global_value, use.path)
+            qualified_name = f"{module_name(namespace)}.{use.name}"
+            if context.tracking.is_variable_untracked(qualified_name, named_type):
+                continue
+
+            if issubclass(type(named_type), type):
+                # Hash the class, but not the global that holds it. A worker that has received a
+                # copy of the annotated class lacks that global, and must derive the same key.
+                self._state.guards.expect(partial(namespace.get, use.name), global_value)
+                self._queue_class(named_type, context)
+            elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
+                self._references.add_global(namespace, use, context)
+
+    def _queue_class(self, kind: type, context: Context) -> None:
+        """Have a class analyzed later, unless it belongs to a library."""
+        description = Description(self._state.labels, hash_by={})
+        description.describe_any_class(kind)
+        for symbol, definition in description.definitions.items():
+            self._state.queue.append(QueuedDefinition(symbol, definition, context))

@@ -1,0 +1,146 @@
+"""Hashes the user's packages that are too large to analyze function by function.
+
+Such a package is hashed by its source files, and by cheap `summaries` of the variables that the
+code can get to.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from tiercluster.memoize.code.origins import file_of, globals_in
+from tiercluster.memoize.hashing.changes import Fingerprint
+from tiercluster.memoize.reach.findings import HashedVariable, VariableId
+from tiercluster.memoize.reach.packages import PackageSources, sources_of
+from tiercluster.memoize.reach.summaries import (
+    Binding,
+    bindings_check,
+    find_globals,
+    find_imported_globals,
+    summary_of,
+)
+from tiercluster.memoize.reach.tracking import Context
+from tiercluster.memoize.reach.variables import Global, defining_global
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import os_path
+
+from .references import ReferenceResolver
+from .state import WalkState
+from .variables import VariableHasher
+
+
+class LargePackages:
+    """Adds the source files and variables of large packages to the findings of a walk."""
+
+    def __init__(
+        self, state: WalkState, variables: VariableHasher, references: ReferenceResolver
+    ) -> None:
+        self._state = state
+        self._findings = state.findings
+        self._large_packages = state.origin.large_packages
+        self._variables = variables
+        self._references = references
+        self._sources: dict[str, PackageSources] = {}
+        self._bindings: dict[tuple[int, str], Binding] = {}
+
+    def globals_to_summarize(self, definition: Any) -> dict[str, Global]:
+        """Return the globals to hash in place of a definition in a large package, by their names.
+
+        The result is empty if the definition should be analyzed in full. That includes the cached
+        function itself, and code that a factory has created.
+        """
+        if not self._large_packages or definition is self._state.cached_function:
+            return {}
+
+        variable = defining_global(definition)
+        if variable and variable.package in self._large_packages:
+            return {variable.qualified_name: variable}
+
+        if self._state.current_package in self._large_packages:
+            # A module stands for all of its globals. Other definitions have none of their own.
+            return find_globals(globals_in(definition), names=(), guards=self._state.guards)
+        return {}
+
+    def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
+        """Hash these globals of large packages, and all the globals that their code mentions."""
+        queue = deque([(self._state.current_symbol, variables)])
+        while queue:
+            referrer, mentioned = queue.popleft()
+            for qualified_name, variable in sorted(mentioned.items()):
+                symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
+                symbol = self._state.unique_symbol(variable.namespace, symbol, context)
+
+                # Summaries do not distinguish reads from writes, so any mention may be a write.
+                self._findings.writes.writers[variable.name].add(referrer)
+                if symbol in self._findings.summarized:
+                    continue
+
+                if variable.package not in self._large_packages:
+                    self._references.add_whole_global(variable.namespace, variable.name, context)
+                elif not context.tracking.is_untracked(qualified_name, variable.name):
+                    self._findings.summarized.add(symbol)
+                    linked_globals = self._add_summary(symbol, variable, context)
+                    queue.append((symbol, linked_globals))
+
+    def finish(self) -> None:
+        """Add the source files of all large packages, and one check for all their variables."""
+        for package in self._large_packages:
+            self._add_sources(package)
+        if self._bindings:
+            self._state.guards.expect(bindings_check(self._bindings.values()), value=True)
+
+    def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
+        """Add one global of a large package to the key, and return the globals that it mentions."""
+        sources = self._add_sources(variable.package)
+        hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
+        summary = self._variables.record(symbol, hash_variable, context).summary
+        assert summary is not None
+        self._variables.follow(symbol, context)
+
+        findings = self._findings
+        findings.files.strings |= summary.strings
+        findings.labels.modules |= summary.module_names
+        findings.names.read |= summary.names_read
+        if "__file__" in summary.names_read and (file := file_of(variable.namespace)):
+            findings.files.module_directories.add(os_path.dirname(file))
+
+        for package in summary.imported_user_packages:
+            self._add_sources(package)
+        return summary.linked_globals | find_imported_globals(summary, sources, findings.guards)
+
+    def _hash_summary(
+        self, symbol: Symbol, variable: Global, sources: PackageSources, context: Context
+    ) -> HashedVariable:
+        """Hash a large package's global by its summary, plus the values that a summary omits."""
+        summary = summary_of(variable)
+        self._bindings |= summary.bindings
+        if not summary.guards.is_empty:
+            self._state.guards.extend(summary.guards)
+
+        # Other code may hash the same global in full, so its changes are tracked separately here.
+        variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
+
+        # What looks like a cache is a setting after all if code outside the package assigns it.
+        settings = [value for name, value in summary.skipped if name in sources.assigned_names]
+        exact_values = (*summary.exact_values, *settings)
+        if not exact_values:
+            fingerprint = Fingerprint(summary.digest, summary.digest)
+            return HashedVariable(
+                variable_id, value_id=None, fingerprint=fingerprint, summary=summary
+            )
+
+        combined = (summary.digest, *exact_values)
+        hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
+        return hashed._replace(value_id=None, is_mutable=True, summary=summary)
+
+    def _add_sources(self, package: str) -> PackageSources:
+        """Add the hash of a package's source files to the key, unless it is there already."""
+        if package not in self._sources:
+            sources = sources_of(package)
+            self._sources[package] = sources
+            self._state.guards.expect(sources.refresh, sources.refresh())
+            self._findings.symbols[Symbol(SymbolKind.PACKAGE_SOURCE, package)] = sources.digest
+        return self._sources[package]

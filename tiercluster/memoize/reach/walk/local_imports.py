@@ -1,0 +1,110 @@
+"""Follows the import statements inside a function for its cache key, without executing them."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from types import FunctionType, ModuleType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import CodeAnalysis, Import, Use
+from tiercluster.memoize.code.origins import globals_in, is_user_package
+from tiercluster.memoize.reach.imports import absolute_name, first_unimported, source_files
+from tiercluster.memoize.reach.tracking import Context
+from tiercluster.memoize.reach.uses import leads_to_program_input
+from tiercluster.values.classes import SCRIPT
+
+from .references import ReferenceResolver
+from .state import WalkState
+
+
+class LocalImports:
+    """Adds what functions get from their own import statements to the findings of a walk."""
+
+    def __init__(self, state: WalkState, references: ReferenceResolver) -> None:
+        self._state = state
+        self._references = references
+
+    def add(
+        self, function: FunctionType, code: CodeAnalysis, statement: Import, context: Context
+    ) -> list[str | None]:
+        """Add to the key what a function uses of a name it imports, and return the labels."""
+        try:
+            name = absolute_name(statement, function.__globals__)
+            package = name.partition(".")[0]
+            is_user_module = is_user_package(package)
+        except (ImportError, ValueError):
+            return []  # the function will get the same error when it runs
+        if context.tracking.is_variable_untracked(f"{name}.{statement.variable}"):
+            return []
+        self._state.labels.modules.add(package)
+
+        if is_user_module and (pending_module := first_unimported(name, statement)):
+            is_in_own_body = self._is_in_cached_function(function, code, statement)
+            self._note_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
+            return []
+
+        self._watch_module(package)
+        if is_user_module:
+            self._watch_module(name)
+        module: Any = sys.modules.get(name if statement.is_from else package)
+        self._add_settings_if_imported_by_script(package, module, context)
+
+        labels = []
+        for use in _uses_of_imported_name(code, statement):
+            if is_user_module or leads_to_program_input(module, use.path, self._state.guards):
+                labels.append(self._references.add_module_attribute(module, use, context))
+            else:
+                library = module or ModuleType(name)  # its name is enough if it is not loaded yet
+                self._references.warn_if_name_is_computed(
+                    function.__globals__, library, use, context
+                )
+        return labels
+
+    def _is_in_cached_function(
+        self, function: FunctionType, code: CodeAnalysis, statement: Import
+    ) -> bool:
+        """Return whether an import is in the cached function itself, and not in nested code."""
+        if function is not self._state.cached_function:
+            return False
+        return any(event is statement for event, _ in code.events)
+
+    def _note_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
+        """Record that the current function may import a user's module that is not loaded yet."""
+        self._state.guards.expect(partial(sys.modules.get, module), None)
+
+        findings = self._state.findings
+        findings.imports.modules.add(module)
+        findings.imports.importers.add(self._state.current_symbol)
+        if may_run_in_worker:
+            findings.imports.possibly_in_workers.add(module)
+
+        # The key includes the module's file, since a worker on another machine may import it.
+        findings.imports.source_files.update(source_files(module))
+        findings.files.paths |= findings.imports.source_files
+
+    def _watch_module(self, name: str) -> None:
+        """Notice if a module is replaced, or appears because the function extends `sys.path`."""
+        self._state.guards.expect(partial(sys.modules.get, name), sys.modules.get(name))
+
+    def _add_settings_if_imported_by_script(
+        self, package: str, module: Any, context: Context
+    ) -> None:
+        # If only the function imports the library, the settings would appear with its first call,
+        # and change its key.
+        script_globals = globals_in(sys.modules.get(SCRIPT))
+        if script_globals.get(package) is module:
+            self._references.add_service_settings(module, context)
+
+
+def _uses_of_imported_name(code: CodeAnalysis, statement: Import) -> list[Use]:
+    """Return the uses of an imported name, with paths that start at the module.
+
+    After ``from config import limits``, the use ``limits.rows`` has the path ("limits", "rows").
+    """
+    uses = [use.with_prefix(statement.path) for use in code.uses if use.name == statement.variable]
+    if uses:
+        return uses
+
+    # The import is there for its side effects, or for other code. So assume that all of it is used.
+    return [Use(statement.variable, is_global=False, path=statement.path)]

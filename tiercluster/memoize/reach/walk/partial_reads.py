@@ -1,0 +1,128 @@
+"""Hashes only the parts of a variable that the code reads, as in ``config.rate`` or ``rates[0]``.
+
+That is safe only if no other code reads or changes the rest. So these variables wait until all code
+that has been found so far is analyzed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import Route, Use
+from tiercluster.memoize.reach.findings import IndexedVariable, VariableRef
+from tiercluster.memoize.reach.selections import WHOLE
+from tiercluster.memoize.reach.string_references import globals_named_in
+from tiercluster.memoize.symbols import Symbol
+
+from .state import WalkState
+from .variables import VariableHasher
+
+
+@dataclass
+class _PartialRead:
+    """One use of a variable that reads only some of it.
+
+    Attributes:
+        route: The chain of lookups in this use.
+        hashed_routes: The chains by which the variable was last hashed for this use.
+    """
+
+    variable: VariableRef
+    route: Route
+    hashed_routes: frozenset[Route] | None = None
+
+
+class PartialReads:
+    """Collects the uses of each variable, and then hashes the parts that they read.
+
+    Attributes:
+        code_reads_frames: Whether some code can read any variable, as `eval` can.
+    """
+
+    def __init__(self, state: WalkState, variables: VariableHasher) -> None:
+        self.code_reads_frames = False
+        self._state = state
+        self._variables = variables
+        self._reads: list[_PartialRead] = []
+        self._uses = defaultdict[Symbol, set[Use]](set)  # the copies of a global share an entry
+        self._mutated_ids = set[int]()
+
+    def note_use(self, symbol: Symbol, use: Use) -> None:
+        """Record any use of a variable, whether it reads a part or the whole."""
+        self._uses[symbol].add(use)
+
+    def note_mutation(self, value: Any) -> None:
+        """Record that the code writes into a value, which must therefore be hashed whole."""
+        self._mutated_ids.add(id(value))
+
+    def require_whole(self, symbol: Symbol) -> None:
+        """Have all of a variable hashed, by recording a use that looks nothing up."""
+        self.note_use(symbol, Use(name="", is_global=True))
+
+    def defer(self, variable: VariableRef, route: Route) -> str:
+        """Postpone hashing a variable until `hash_deferred`, and return its label."""
+        self._reads.append(_PartialRead(variable, route))
+        symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
+        return self._state.labels.text_to_hash(symbol)
+
+    def hash_deferred(self) -> None:
+        """Hash the parts of variables that the code found so far reads, as in ``config.rate``.
+
+        Those parts may contain more code, which may read more of the same variable. So this is
+        called repeatedly, and hashes a variable again if new lookups have appeared.
+        """
+        state = self._state
+        state.current_package = None
+        state.findings.indexed_variables.clear()
+        index_parameters = state.index_parameters
+
+        lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
+        for read in self._reads:
+            variable = read.variable
+            symbol = state.unique_symbol(variable.owner, variable.symbol, variable.context)
+            if symbol not in lookups_by_symbol:
+                lookups_by_symbol[symbol] = self._collect_lookups(variable, index_parameters)
+            lookups = lookups_by_symbol[symbol]
+
+            if read.route in lookups.argument_routes:
+                self._note_indexed_variable(symbol, lookups._replace(ref=variable))
+            if read.hashed_routes != lookups.routes:
+                read.hashed_routes = lookups.routes
+                self._variables.add(variable, lookups.routes)
+
+    def _note_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
+        indexed_variables = self._state.findings.indexed_variables
+        earlier = indexed_variables.get(symbol)
+        # If one use only appends to a file and another reads it, the file is an input.
+        if earlier is None or earlier.ref.is_log:
+            indexed_variables[symbol] = variable
+
+    def _collect_lookups(
+        self, variable: VariableRef, index_parameters: frozenset[str]
+    ) -> IndexedVariable:
+        """Return all chains of lookups into a variable, or `WHOLE` if all of it must be hashed."""
+        uses = self._uses[variable.symbol]
+        routes = frozenset(use.with_known_keys(index_parameters).route for use in uses)
+        selection = variable.select(routes, keys=None)
+
+        if selection.needs_whole_variable or self._may_be_accessed_otherwise(variable):
+            return IndexedVariable(variable, routes=WHOLE, argument_routes=frozenset())
+        return IndexedVariable(variable, routes, frozenset(selection.argument_routes))
+
+    def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
+        """Return whether code may change a variable, or read it other than by visible lookups."""
+        if self.code_reads_frames or id(variable.getter()) in self._mutated_ids:
+            return True
+        if self._state.is_in_large_package(self._state.cached_function):
+            return True  # the rest of that package is not analyzed
+
+        # A query or a formula can name any variable of its frame. Such references are detected for
+        # globals, but not for closure variables.
+        if all(use.is_global for use in self._uses[variable.symbol]):
+            return False
+        findings = self._state.findings
+        if findings.names.query_runners:
+            return True
+        return bool(globals_named_in(findings.files.strings, findings.names.identifiers))

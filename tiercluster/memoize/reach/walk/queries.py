@@ -1,0 +1,95 @@
+"""Adds to a cache key the globals that a function names only in SQL queries and formulas."""
+
+from __future__ import annotations
+
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from types import FunctionType
+
+from tiercluster.memoize.code.bytecode import Use, analyze
+from tiercluster.memoize.inputs.value_strings import strings_in
+from tiercluster.memoize.reach import messages
+from tiercluster.memoize.reach.findings import QueryRunner
+from tiercluster.memoize.reach.string_references import (
+    duckdb_tables_read_by,
+    globals_named_in,
+    library_identifiers,
+    may_run_queries,
+)
+from tiercluster.memoize.reach.tracking import Context
+from tiercluster.memoize.symbols import Symbol
+
+from .references import ReferenceResolver
+from .state import WalkState
+
+
+@dataclass
+class _FunctionStrings:
+    """A function's strings, and the globals in them that have already been added to the key."""
+
+    symbol: Symbol
+    function: FunctionType
+    strings: set[str]
+    context: Context
+    added_uses: set[Use] = field(default_factory=set)
+
+
+class QueryStrings:
+    """Collects the strings of all functions, and then looks for names of globals in them."""
+
+    def __init__(self, state: WalkState, references: ReferenceResolver) -> None:
+        self._state = state
+        self._references = references
+        self._collected: list[_FunctionStrings] = []
+
+    def collect(
+        self, function: FunctionType, names: AbstractSet[str], context: Context
+    ) -> set[str]:
+        """Return the strings in a function and its globals, and keep them for `add_named_globals`.
+
+        Args:
+            function: The function that is being analyzed.
+            names: The globals, attributes and strings that occur in its code.
+            context: The rules for hashing the globals.
+        """
+        namespace = function.__globals__
+        strings = set(analyze(function.__code__).strings)
+        for name in names:
+            strings.update(strings_in(namespace.get(name)))
+        symbol = self._state.current_symbol
+        self._collected.append(_FunctionStrings(symbol, function, strings, context))
+
+        findings = self._state.findings
+        identifiers = {*names, *library_identifiers(function)}
+        findings.names.identifiers |= identifiers
+        if may_run_queries(identifiers):
+            findings.names.query_runners.append(QueryRunner(namespace, identifiers))
+
+        # A table that is not a Python variable lives inside DuckDB, where it cannot be hashed.
+        tables = duckdb_tables_read_by(strings, identifiers) - _local_names(function)
+        for table in sorted(tables):
+            if table not in namespace and not context.tracking.is_untracked(table):
+                findings.warnings.general.append(messages.unnoticed_table(table))
+        return strings
+
+    def add_named_globals(self) -> None:
+        """Add the globals that the collected strings refer to, as in "select * from sales".
+
+        Call this when no code is waiting to be analyzed, since a query may be written in one
+        function and passed to its library in another.
+        """
+        identifiers = self._state.findings.names.identifiers
+        for entry in self._collected:
+            self._state.current_symbol = entry.symbol
+            namespace = entry.function.__globals__
+
+            for use in globals_named_in(entry.strings, identifiers):
+                is_new_global = use.name in namespace and use not in entry.added_uses
+                if is_new_global and use.name not in _local_names(entry.function):
+                    entry.added_uses.add(use)
+                    self._references.add_global(namespace, use, entry.context)
+
+
+def _local_names(function: FunctionType) -> set[str]:
+    code = function.__code__
+    return {*code.co_varnames, *code.co_cellvars, *code.co_freevars}

@@ -1,0 +1,263 @@
+"""Decides what one use of a variable, such as ``config.RATE``, adds to a function's cache key."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import Access, Use
+from tiercluster.memoize.code.origins import file_of, globals_in, is_user_code, module_name
+from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.reach import messages
+from tiercluster.memoize.reach.findings import VariableRef
+from tiercluster.memoize.reach.imports import shared_variables
+from tiercluster.memoize.reach.selections import is_plain_lookup
+from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
+from tiercluster.memoize.reach.tracking import Context, IfUnhashable
+from tiercluster.memoize.reach.uses import (
+    input_attributes_of,
+    is_computed_import,
+    is_computed_lookup,
+    is_write_only,
+    leads_to_program_input,
+    may_change,
+    service_settings_of,
+    static_attribute,
+)
+from tiercluster.memoize.reach.variables import MISSING
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import os_path
+from tiercluster.values.classes import SCRIPT, attributes
+
+from .partial_reads import PartialReads
+from .state import WalkState
+from .variables import VariableHasher
+
+_MODULE_METADATA = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
+
+
+class ReferenceResolver:
+    """Follows the names in a function's code to the variables that they refer to.
+
+    The methods that add a variable return its label, which becomes part of the hash of the function
+    that uses it. They return None if the use adds nothing to the key.
+
+    Attributes:
+        script_namespaces: The ids of the script's globals and of their copies.
+    """
+
+    def __init__(
+        self, state: WalkState, variables: VariableHasher, partial_reads: PartialReads
+    ) -> None:
+        self.script_namespaces = set[int]()
+        self._state = state
+        self._findings = state.findings
+        self._guards = state.guards
+        self._variables = variables
+        self._partial_reads = partial_reads
+
+    # --- globals --------------------------------------------------------------------------------
+
+    def add_whole_global(
+        self, namespace: dict[str, Any], name: str, context: Context
+    ) -> str | None:
+        """Add a global that the code may use in any way."""
+        return self.add_global(namespace, Use(name, is_global=True), context)
+
+    def add_global(self, namespace: dict[str, Any], use: Use, context: Context) -> str | None:
+        """Add to the key what one use of a global reads, and return the label of that."""
+        self._note_module_access(namespace, use.name)
+        if use.name in _MODULE_METADATA:
+            return None
+
+        qualified_name = f"{module_name(namespace)}.{use.name}"
+        getter = partial(namespace.get, use.name, MISSING)
+        if context.tracking.is_variable_untracked(qualified_name, getter()):
+            return None
+        self.warn_if_name_is_computed(namespace, getter(), use, context)
+
+        if use.name not in namespace and use.name not in self._findings.writes.assigners:
+            # This is usually a built-in, which a global of the same name may shadow later.
+            self._guards.expect(getter, MISSING)
+            return None
+
+        variable = VariableRef(
+            symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
+            getter=getter,
+            context=context.warning_if_unhashable(),
+            owner=namespace,
+            name=use.name,
+        )
+        return self.add_use(variable, use)
+
+    def _note_module_access(self, namespace: dict[str, Any], name: str) -> None:
+        if module_name(namespace) == SCRIPT:
+            self.script_namespaces.add(id(namespace))
+
+        # Code that asks for its module's location probably reads files from there.
+        if name in ("__file__", "__package__") and (file := file_of(namespace)):
+            self._findings.files.module_directories.add(os_path.dirname(file))
+
+    def add_module_attribute(self, module: ModuleType, use: Use, context: Context) -> str | None:
+        """Add the global of another module that a use such as ``config.RATE`` refers to."""
+        namespace = globals_in(module)
+        uses_whole_module = not use.path or use.path[0] == "__dict__"
+        if uses_whole_module:
+            symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(namespace)}")
+            variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
+            return self._variables.add(variable)
+
+        attribute = use.path[0]
+        if attribute not in namespace and "__getattr__" in namespace:
+            self.add_whole_global(namespace, "__getattr__", context)
+
+        if not is_user_code(module) or self._state.is_in_large_package(module):
+            # The module's own code is not analyzed, and may read any part of the variable.
+            use = use._replace(route=())
+        return self.add_global(namespace, use.inside_module(), context)
+
+    def warn_if_name_is_computed(
+        self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
+    ) -> None:
+        """Add a warning if a use finds code or variables by a computed name, as `eval` does."""
+        warnings = self._findings.warnings
+        expression = ".".join([use.name, *use.path[:1]])
+        subject = f"what {module_name(namespace)} finds with {expression}"
+
+        if is_computed_lookup(value, use):
+            warnings.general.append(messages.unnoticed_input(subject, use.name))
+        elif is_computed_import(value, use):
+            is_first = not warnings.computed_imports
+            warnings.computed_imports.append(messages.unnoticed_input(subject, use.name))
+            if is_first:
+                # The imported module may read any setting that the script has assigned.
+                for shared_namespace, name in shared_variables():
+                    self.add_whole_global(shared_namespace, name, context)
+
+    # --- any variable ---------------------------------------------------------------------------
+
+    def add_use(self, variable: VariableRef, use: Use) -> str | None:
+        """Add to the key what one use of a global or closure variable reads.
+
+        Returns:
+            The label of what was added, or None if the use only writes to the variable.
+        """
+        value = variable.getter()
+        if self._is_module_attribute_to_follow(value, use):
+            self._guards.expect(variable.getter, value)
+            return self.add_module_attribute(value, use, variable.context)
+
+        if may_change(value, use):
+            self._state.note_possible_write(use.name)
+        if is_write_only(value, use):
+            self._partial_reads.note_mutation(value)
+            return None
+
+        if not variable.context.tracking.hash_by:
+            counters = bookkeeping_attributes(value, use)
+            if counters:
+                return self._add_tracker(variable, value, use, counters)
+
+        return self._add_read(variable, value, use)
+
+    def _is_module_attribute_to_follow(self, value: Any, use: Use) -> bool:
+        """Return whether a use reads a variable of the user's module, or one like `sys.argv`."""
+        is_user_module = issubclass(type(value), ModuleType) and is_user_code(value)
+        if is_user_module and use.path:
+            return True
+        return leads_to_program_input(value, use.path, self._guards)
+
+    def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
+        """Add a variable that the code reads, with the further inputs that its value leads to."""
+        self.add_service_settings(value, variable.context)
+        self._add_input_attributes(variable, value, use)
+
+        if use.access is Access.LOG:
+            variable = variable._replace(is_log=True)
+        elif use.joined:  # as in ``DATA_DIR / "sales.csv"``
+            directory = static_attribute(value, use.path)
+            if issubclass(type(directory), Path):
+                self._findings.files.paths.add(os_path.join(directory, *use.joined))
+
+        self._partial_reads.note_use(variable.symbol, use)
+        reads_only_a_part = use.route and is_plain_lookup(value, use.route[0])
+        if reads_only_a_part:
+            return self._partial_reads.defer(variable, use.route)
+        return self._variables.add(variable)
+
+    def _add_input_attributes(self, variable: VariableRef, value: Any, use: Use) -> None:
+        """Add the attributes of a progress bar or a pool that can affect a result.
+
+        Such objects are otherwise not hashed. But a bar yields the items of its iterable, and a
+        pool runs its initializer.
+        """
+        for attribute in input_attributes_of(value, use):
+            symbol = Symbol(SymbolKind.OTHER, f"{attribute.strip('_')} of the {variable.symbol}")
+            getter = partial(_read_attribute, variable.getter, attribute)
+            self._variables.add(variable._replace(symbol=symbol, getter=getter))
+
+            is_library_state = variable.context.if_unhashable is IfUnhashable.IGNORE
+            if getter() is MISSING and not is_library_state:
+                warning = messages.unnoticed_input(f"the {symbol}", use.name)
+                self._findings.warnings.general.append(warning)
+
+    def _add_tracker(
+        self, variable: VariableRef, tracker: Any, use: Use, counters: Collection[str]
+    ) -> str:
+        """Add an object such as a cost tracker to the key, without its counters and logs.
+
+        The code only updates those attributes, so they cannot affect its result. The object's class
+        and its other attributes are hashed one by one.
+        """
+        self._partial_reads.note_mutation(tracker)
+        self._guards.expect(variable.getter, tracker)
+
+        member_names = {*attributes(tracker), *methods_called_by(use)}
+        for name in sorted(member_names.difference(counters)):
+            self._state.note_possible_write(name)
+            member = VariableRef(
+                symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
+                getter=partial(static_attribute, tracker, (name,)),
+                context=variable.context,
+                owner=tracker,
+                name=name,
+            )
+            self._variables.add(member)
+
+        class_symbol = Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}")
+        return self._variables.add(
+            variable._replace(symbol=class_symbol, getter=partial(type, tracker), owner=tracker)
+        )
+
+    # --- the settings of libraries --------------------------------------------------------------
+
+    def add_service_settings(self, module: Any, context: Context) -> None:
+        """Add a library's globals that choose a service or an account, like ``openai.base_url``."""
+        for name in service_settings_of(module):
+            is_assigned_by_code = name in self._findings.writes.assigners
+            if not is_assigned_by_code:
+                self._add_service_setting(globals_in(module), name, context)
+
+    def _add_service_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
+        """Add one global of a library to the key if the user seems to have set it.
+
+        On first use, a library may replace a None by an empty value, or by a secret from the
+        environment. That must not change the key, so such values are left out, as None is.
+        """
+        value: Any = namespace.get(name)
+        self._guards.expect(partial(namespace.get, name), value)
+
+        if type(value) in (dict, str) and not value:
+            self._guards.watch_contents(value)
+        elif type(value) is str and is_secret(name, value) and value in os.environ.values():
+            self._findings.secrets[f"{module_name(namespace)}.{name}"] = value
+        elif value is not None and not callable(value) and not globals_in(value):
+            self.add_whole_global(namespace, name, context)
+
+
+def _read_attribute(get_owner: Callable[[], Any], name: str) -> Any:
+    return static_attribute(get_owner(), (name,))

@@ -1,0 +1,282 @@
+"""Hashes a variable for a cache key, and queues the functions and classes in it for analysis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from tiercluster.memoize.code.bytecode import Route
+from tiercluster.memoize.hashing.changes import Fingerprint, advice_for_change
+from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.hashing.fingerprints import Scope
+from tiercluster.memoize.inputs.value_strings import held_strings
+from tiercluster.memoize.reach import messages
+from tiercluster.memoize.reach.descriptions import VariableDescription
+from tiercluster.memoize.reach.findings import HashedVariable, OwnChange, VariableId, VariableRef
+from tiercluster.memoize.reach.guards import GuardRange
+from tiercluster.memoize.reach.loads import contents_of
+from tiercluster.memoize.reach.own_changes import latest_own_change
+from tiercluster.memoize.reach.packages import WORK_OF_VARIABLE
+from tiercluster.memoize.reach.selections import WHOLE, Selection
+from tiercluster.memoize.reach.tracking import Context, IfUnhashable, UnhashableVariable
+from tiercluster.memoize.reach.variables import MISSING
+from tiercluster.memoize.symbols import Symbol, SymbolKind
+
+from .change_checks import HashedValue, HashOptions, add_change_checks
+from .state import QueuedDefinition, WalkState
+
+ROOT_LABEL: Final = "the callable"
+
+
+class _CollectingDescription(VariableDescription):
+    """A description that also collects the objects that it visits, by their ids."""
+
+    def __init__(self, options: HashOptions) -> None:
+        super().__init__(**options._asdict())
+        self.visited: dict[int, object] = {}
+
+    def describe(self, value: Any, levels: int) -> Any:
+        if type(value) not in PRIMITIVES:
+            self.visited[id(value)] = value
+        return super().describe(value, levels)
+
+
+class VariableHasher:
+    """Adds variables to the findings of a walk.
+
+    Args:
+        reverted: The variables to hash as they were before a cached function changed them.
+    """
+
+    def __init__(self, state: WalkState, reverted: frozenset[VariableId]) -> None:
+        self._state = state
+        self._findings = state.findings
+        self._reverted = reverted
+        self._hashed_routes: dict[Symbol, frozenset[Route]] = {}
+        self._hashed_objects: dict[int, object] = {}  # holding the objects keeps their ids valid
+
+    def add(self, variable: VariableRef, routes: frozenset[Route] = WHOLE) -> str:
+        """Add a variable to the key, queue the definitions in its value, and return its label.
+
+        Args:
+            variable: The variable.
+            routes: The chains of lookups, such as ``.model.name``, that lead to the parts to hash.
+                By default, the whole value is hashed.
+        """
+        symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
+
+        is_covered = self._hashed_routes.get(symbol) in (routes, WHOLE)
+        if not is_covered:
+            self._hashed_routes[symbol] = routes
+            hash_variable = partial(self._hash_parts, symbol, variable, routes)
+            self.record(symbol, hash_variable, variable.context)
+
+        self.follow(symbol, variable.context, is_log=variable.is_log)
+        return self._state.labels.text_to_hash(symbol)
+
+    def add_value(self, label: str, value: Any, context: Context, *, owner: object) -> str:
+        """Like `add`, for a value that is not stored in any variable, such as a class's bases."""
+        symbol = Symbol(SymbolKind.OTHER, label)
+        return self.add(VariableRef(symbol, lambda: value, context, owner=owner))
+
+    def record(
+        self, symbol: Symbol, hash_variable: Callable[[], HashedVariable], context: Context
+    ) -> HashedVariable:
+        """Call ``hash_variable``, and store its result and the position of the guards it adds."""
+        findings = self._findings
+        guards_start = findings.guards.position()
+        variable = hash_variable()
+        findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
+
+        variable = self._revert_own_change(symbol, variable, context)
+        findings.variables[symbol] = variable
+        findings.symbols[symbol] = variable.fingerprint.digest
+        findings.has_tensors |= variable.has_tensors
+        return variable
+
+    def follow(self, symbol: Symbol, context: Context, *, is_log: bool = False) -> None:
+        """Queue the definitions in a hashed variable, and add its files to the key."""
+        state = self._state
+        variable = self._findings.variables[symbol]
+        if not is_log:
+            self._findings.files.paths.update(variable.paths)
+
+        for definition_symbol, definition in sorted(variable.definitions.items()):
+            state.queue.append(QueuedDefinition(definition_symbol, definition, context))
+            if definition is state.origin.root and symbol != ROOT_LABEL:
+                # The function is recursive, so its parameters may have values other than the
+                # arguments in the key.
+                state.index_parameters = frozenset()
+
+    def release_objects(self) -> None:
+        """Drop the references to the user's objects, which a reference cycle would keep alive."""
+        self._hashed_objects.clear()
+
+    # --- hashing --------------------------------------------------------------------------------
+
+    def _hash_parts(
+        self, symbol: Symbol, variable: VariableRef, routes: frozenset[Route]
+    ) -> HashedVariable:
+        """Hash the parts of a variable that chains of lookups such as ``.model.name`` lead to.
+
+        The parts are hashed together, so that the hash shows which objects they share.
+        """
+        if routes == WHOLE:
+            return self.hash_value(variable.id, symbol, variable.getter, variable.context)
+
+        lookup = self._state.origin.lookup
+        selection = variable.select(routes, keys=lookup.keys if lookup else None)
+        reselect = selection.repeat
+        hashed = self.hash_value(
+            variable.id.for_part(selection.identity),
+            symbol,
+            getter=lambda: reselect().value_to_hash(),
+            context=variable.context,
+            selection=selection,
+        )
+        return hashed._replace(value_id=id(variable.getter()), is_mutable=True)
+
+    def hash_value(
+        self,
+        variable_id: VariableId,
+        symbol: Symbol,
+        getter: Callable[[], Any],
+        context: Context,
+        selection: Selection | None = None,
+    ) -> HashedVariable:
+        """Hash a variable's value, or the ``selection`` from it, and watch it for later changes.
+
+        Raises:
+            UnhashableVariable: The value cannot be hashed, and the context does not allow that.
+        """
+        options = self._options_for(context)
+        description = _CollectingDescription(options)
+        value = selection.value_to_hash() if selection else getter()
+        try:
+            if value is MISSING:
+                fingerprint = Fingerprint(b"", b"")
+            else:
+                fingerprint = description.fingerprint(value)
+        except TypeError as error:
+            raise UnhashableVariable(variable_id.name, symbol, error) from error
+
+        hashed = HashedValue(value, fingerprint.digest, getter, selection, description)
+        self._charge_work(description)
+        add_change_checks(self._findings.guards, hashed, options)
+        self._collect_file_hints(variable_id.name, hashed)
+        self._findings.secrets |= description.secrets
+        self._warn_if_incomplete(variable_id, symbol, description, context)
+
+        return HashedVariable(
+            id=variable_id,
+            value_id=id(value),
+            fingerprint=fingerprint,
+            definitions=description.definitions,
+            paths=description.paths,
+            has_tensors=description.has_tensors,
+            is_mutable=description.is_volatile or not description.guards.is_empty,
+            contents={} if selection else contents_of(value),
+        )
+
+    def _options_for(self, context: Context) -> HashOptions:
+        origin = self._state.origin
+        return HashOptions(
+            labels=self._state.labels,
+            hash_by=context.tracking.hash_by,
+            checkout=origin.checkout,
+            is_strict=context.if_unhashable is IfUnhashable.RAISE,
+            large_packages=origin.large_packages,
+            scope=Scope(origin.tracking.function_name, context.tracking.untracked),
+        )
+
+    def _charge_work(self, description: _CollectingDescription) -> None:
+        """Charge the hashing of one variable to the budget of the current package.
+
+        The user's data has to be hashed once in any case. So only the objects that an earlier
+        variable has also led to are charged.
+        """
+        repeated_objects = self._hashed_objects.keys() & description.visited.keys()
+        self._state.budget.spend(
+            self._state.current_package,
+            work=WORK_OF_VARIABLE + len(repeated_objects),
+            definitions=len(description.definitions),
+        )
+        self._hashed_objects |= description.visited
+
+    def _collect_file_hints(self, name: str, hashed: HashedValue) -> None:
+        """Keep a variable's strings, and a way to read it again, since it may name input files."""
+        hints = self._findings.files
+        strings = held_strings(name, hashed.value)
+        hints.variable_strings.update(strings)
+        hints.strings.update(text for _, text in strings)
+
+        if hashed.selection is None:
+            hints.getters.append(hashed.getter)
+        elif hashed.description.is_volatile or hashed.description.has_constant:
+            # Look the values up again when needed, to avoid keeping a large array alive.
+            reselect = hashed.selection.repeat
+            hints.getters.append(lambda: reselect().values)
+        else:
+            hints.getters.append(hashed.selection.values.copy)
+
+    def _warn_if_incomplete(
+        self,
+        variable_id: VariableId,
+        symbol: Symbol,
+        description: VariableDescription,
+        context: Context,
+    ) -> None:
+        """Add a warning if a variable's hash does not cover everything that the code may read.
+
+        One warning for each variable is enough, because ``hash_by`` resolves both problems.
+        """
+        warnings = self._findings.warnings
+        name = variable_id.name
+
+        if description.omission_reason is not None:
+            warning = messages.partly_hashed(symbol, name, description.omission_reason)
+            is_default_argument = variable_id.owner == id(self._state.cached_function)
+            if is_default_argument:
+                warnings.unhashable_defaults[name] = warning
+            elif context.if_unhashable is IfUnhashable.WARN:
+                warnings.general.append(warning)
+        elif description.has_store and context.tracking.depends_on is None:
+            warnings.general.append(messages.unnoticed_store(symbol, name))
+
+    # --- variables that the cached function has changed -----------------------------------------
+
+    def _revert_own_change(
+        self, symbol: Symbol, variable: HashedVariable, context: Context
+    ) -> HashedVariable:
+        """Return a variable as it was before the cached function changed it, if it has done so.
+
+        This keeps the function's own side effects from changing its key.
+        """
+        change = latest_own_change(variable.id)
+        if change is None or change.digest_after != variable.fingerprint.digest:
+            return variable  # it was never changed, or something else has changed it since
+
+        self._findings.writes.changes.append(change)
+        if variable.id not in self._reverted:
+            return variable
+
+        self._findings.writes.loads += change.loads
+        # Lazy loading is harmless, and so is a change of a library's internal state.
+        if not change.loads and context.if_unhashable is not IfUnhashable.IGNORE:
+            self._warn_of_own_change(symbol, variable, change)
+        return change.before._replace(value_id=variable.value_id, contents=variable.contents)
+
+    def _warn_of_own_change(
+        self, symbol: Symbol, variable: HashedVariable, change: OwnChange
+    ) -> None:
+        """Warn that a hit will not repeat a change, unless the variable already has a warning."""
+        warnings = self._findings.warnings.general
+        name = variable.id.name
+        if any(warning.name == name and symbol in warning.subject for warning in warnings):
+            return
+
+        advice = None
+        if change.is_in_place:
+            advice = advice_for_change(change.before.fingerprint, variable.fingerprint)
+        warnings.append(messages.changed_by_function(symbol, name, advice))

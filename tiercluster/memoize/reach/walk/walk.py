@@ -1,0 +1,196 @@
+"""The main loop of the search for all code and variables that a function refers to."""
+
+from __future__ import annotations
+
+from types import FunctionType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import globals_in, innermost
+from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
+from tiercluster.memoize.reach.findings import ArgumentLookup, Extension, Findings, VariableId
+from tiercluster.memoize.reach.guards import GuardPosition, GuardRange
+from tiercluster.memoize.reach.packages import user_package_of
+from tiercluster.memoize.reach.tracking import Context, IfUnhashable, Tracked, Tracking
+from tiercluster.memoize.symbols import Symbol
+from tiercluster.values.allowed import is_special
+
+from .classes import ClassAnalyzer
+from .functions import FunctionAnalyzer
+from .introspection import Introspection
+from .large_packages import LargePackages
+from .local_imports import LocalImports
+from .partial_reads import PartialReads
+from .queries import QueryStrings
+from .references import ReferenceResolver
+from .state import WalkState
+from .variables import ROOT_LABEL, VariableHasher
+
+
+class Walk:
+    """Visits everything that a root refers to, breadth first, and fills in the findings.
+
+    Hashing a variable queues the functions, classes and modules in its value. Analyzing one of
+    those hashes the variables that it uses. The walk ends when the queue stays empty.
+
+    Args:
+        findings: An empty record for the results. Its origin says where to start.
+        reverted: The variables to hash as they were before a cached function changed them.
+    """
+
+    def __init__(self, findings: Findings, reverted: frozenset[VariableId]) -> None:
+        self._findings = findings
+        self._visited: set[tuple[Symbol, frozenset[str], int]] = set()
+
+        state = self._state = WalkState(findings)
+        self._variables = VariableHasher(state, reverted)
+        self._partial_reads = PartialReads(state, self._variables)
+        self._references = ReferenceResolver(state, self._variables, self._partial_reads)
+        self._queries = QueryStrings(state, self._references)
+        self._large_packages = LargePackages(state, self._variables, self._references)
+
+        introspection = Introspection(state, self._variables, self._references)
+        self._classes = ClassAnalyzer(state, self._variables, introspection)
+        self._functions = FunctionAnalyzer(
+            state=state,
+            variables=self._variables,
+            partial_reads=self._partial_reads,
+            references=self._references,
+            introspection=introspection,
+            queries=self._queries,
+            local_imports=LocalImports(state, self._references),
+        )
+
+    @property
+    def work(self) -> int:
+        """The work spent so far, in the units of `Budget`."""
+        return self._state.budget.total
+
+    @property
+    def has_found_script_copies(self) -> bool:
+        """Whether some functions have their own copy of the script's globals, from cloudpickle."""
+        return len(self._references.script_namespaces) > 1
+
+    def run(self) -> None:
+        """Fill in the findings.
+
+        Raises:
+            PackageTooLarge: The walk must be repeated, without analyzing some package.
+            UnhashableVariable: A closure variable cannot be hashed.
+        """
+        findings = self._findings
+        origin = findings.origin
+        findings.names.possible_attributes.update(origin.tracking.introspected)
+        if origin.sibling:
+            findings.summarized.update(origin.sibling.summarized)
+
+        if origin.lookup:
+            self._hash_lookup(origin.lookup)
+        else:
+            self._walk_from_root()
+        self._variables.release_objects()
+
+    def _hash_lookup(self, lookup: ArgumentLookup) -> None:
+        """Hash the result of a lookup such as ``documents[number]``, but not the code in it."""
+        function_writes = lookup.function_reach.writes
+        self._findings.writes.writers = function_writes.writers
+        self._findings.writes.assigners = function_writes.assigners
+        self._variables.add(lookup.variable.ref, lookup.variable.routes)
+
+    def _walk_from_root(self) -> None:
+        """Hash everything that the root refers to, and then whatever a call's arguments add."""
+        findings = self._findings
+        origin = findings.origin
+        context = Context(IfUnhashable.RAISE, origin.tracking)
+        self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
+        self._functions.add_code_in_options("the decorator", context, owner=None)
+        self._process_queue()
+
+        if origin.extension is None:
+            self._large_packages.finish()
+            return
+
+        # Each call checks the unextended reach anyway. If nothing has changed since that was built,
+        # the guards up to this point need not be checked twice.
+        is_base_unchanged = findings.symbols == origin.extension.base_symbols
+        start = findings.guards.position() if is_base_unchanged else GuardPosition()
+        self._add_extension(origin.extension)
+        self._large_packages.finish()
+        added_guards = GuardRange(start, findings.guards.position())
+        findings.extension_guards = findings.guards.subset(added_guards)
+
+    def _add_extension(self, extension: Extension) -> None:
+        for definition, context in extension.definitions:
+            self._variables.add_value("the chosen code", definition, context, owner=definition)
+        for symbol in extension.whole_variables:
+            self._partial_reads.require_whole(symbol)
+
+        self._add_deferred_inputs()
+        self._process_queue()
+
+    def _process_queue(self) -> None:
+        """Analyze the queued definitions, and those that they lead to, until none is left."""
+        state = self._state
+        while state.queue:
+            symbol, definition, context = state.queue.popleft()
+
+            # A definition is analyzed again if a cached function with other options leads to it.
+            visit = (symbol, context.tracking.untracked, state.hash_by_number(context))
+            if visit not in self._visited:
+                self._visited.add(visit)
+                self._add_definition(symbol, definition, context)
+
+            if not state.queue:
+                self._add_deferred_inputs()  # this may queue more definitions
+
+    def _add_deferred_inputs(self) -> None:
+        """Add the inputs that can only be decided on when no code is waiting to be analyzed."""
+        self._queries.add_named_globals()
+        self._state.add_deferred_attributes()
+        if not self._state.queue:
+            self._partial_reads.hash_deferred()
+
+    def _add_definition(self, symbol: Symbol, definition: Any, context: Context) -> None:
+        self._state.current_symbol = symbol
+        self._state.current_package = user_package_of(definition)
+        description = self._analyze(symbol, definition, context)
+
+        earlier_digest = self._findings.symbols.get(symbol)  # from a visit with other options
+        self._findings.symbols[symbol] = digest_of([earlier_digest, description])
+
+    def _analyze(self, symbol: Symbol, definition: Any, context: Context) -> Any:
+        """Add what a function, class or module refers to, and return a description to hash."""
+        label = self._state.labels.text_to_hash(symbol)
+        if isinstance(definition, Tracked):
+            return self._functions.analyze_cached(label, definition, context)
+
+        large_package_globals = self._large_packages.globals_to_summarize(definition)
+        if large_package_globals:
+            self._large_packages.summarize(large_package_globals, context.ignoring_unhashable())
+            return None
+
+        if isinstance(definition, FunctionType):
+            return self._functions.analyze(label, definition, context)
+        if isinstance(definition, type):
+            return self._classes.analyze(symbol, definition, context.warning_if_unhashable())
+        if type(definition) is LRU_CACHE_WRAPPER:
+            self._note_memoized_helper(definition, context)
+            return None  # the function inside it is queued separately
+        return self._analyze_module(definition, context)
+
+    def _note_memoized_helper(self, helper: Any, context: Context) -> None:
+        """Record a function under `functools.cache`, whose cached values may become outdated."""
+        if self._state.is_in_large_package(innermost(helper)):
+            return
+        self._findings.definitions.memoized_helpers[helper] = Tracking(
+            untracked=context.tracking.untracked,
+            hash_by=context.tracking.hash_by,
+            function_name=self._state.origin.tracking.function_name,
+        )
+
+    def _analyze_module(self, module: Any, context: Context) -> list[str | None]:
+        """Add all globals of a module that is passed around as a value, or given to `getattr`."""
+        namespace = globals_in(module)
+        self._state.guards.watch_contents(namespace)
+        names = sorted(name for name in namespace if not is_special(name))
+        return [self._references.add_whole_global(namespace, name, context) for name in names]
