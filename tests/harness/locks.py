@@ -12,5 +12,5 @@ LASTING_LOCK = SingleFlightLock(600.0, is_renewed=False)
 def take_lock(client: Client, key: str, lock: SingleFlightLock = LASTING_LOCK) -> bool:
     """Ask for the lock once, and return whether it was granted. It is never released."""
     api = api_of(client)
-    hold, _ = lock.attempt(api, api.space.encode_key(key))
+    hold, _ = lock.new_attempt(api, api.space.encode_key(key))
     return runner_of(client)(hold.acquire())

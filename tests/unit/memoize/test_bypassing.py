@@ -40,7 +40,7 @@ TIMES = "checking its inputs takes 30 ms, and running it 5 ms"
 
 
 @pytest.mark.parametrize("load", [1, 10])
-def test_it_steps_aside_and_says_why(
+def test_it_bypasses_the_cache_and_says_why(
     machine: Machine, cache: Client, caplog: Log, load: int
 ) -> None:
     machine.load = load

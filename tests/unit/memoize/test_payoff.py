@@ -50,10 +50,13 @@ def test_only_quick_runs_that_mostly_compute_go_uncached(runs: list[RunTime], st
 
 def test_checks_must_waste_what_a_hit_can_save_and_much_more_once_that_was_lost() -> None:
     payoff = Payoff()
+    checks_saved_by_hit = (SLOW.seconds - CHECK_S) / CHECK_S
+
     payoff.judge_streak(CHECK_S, [SLOW])
-    assert calls_until_bypassed(payoff) == 5 + 1
+    assert calls_until_bypassed(payoff) == checks_saved_by_hit + 1
+
     payoff.record_uncached_run(SLOW)
-    assert calls_until_bypassed(payoff) == 5 * COSTLY_RUN_FACTOR + 1
+    assert calls_until_bypassed(payoff) == checks_saved_by_hit * COSTLY_RUN_FACTOR + 1
 
 
 @pytest.mark.parametrize(
@@ -92,8 +95,10 @@ def test_each_return_of_the_cache_lasts_longer() -> None:
 @pytest.mark.parametrize(("began", "judged"), [(0.9, 0), (1.0, STREAK_LENGTH)])
 def test_only_the_checks_that_overlap_the_first_are_left_out(began: float, judged: int) -> None:
     payoff = Payoff()
-    payoff.extend_streak(Check(0.03, 0.0, 1.0, QUICK, "key", 1))
-    later = Check(0.03, began, 2.0, QUICK, "key", 1)
+    first = Check(seconds=0.03, started_at=0.0, ended_at=1.0, run=QUICK, key="key", item_count=1)
+    payoff.extend_streak(first)
+
+    later = first._replace(started_at=began, ended_at=2.0)
     assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK_LENGTH)) == judged
 
 

@@ -1,4 +1,4 @@
-"""Calls of a batched function, which takes a list of items and has a cache entry for each item.
+"""Calls of a batched function, which takes a list of items and caches a result row for each.
 
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact

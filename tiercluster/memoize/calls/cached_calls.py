@@ -378,7 +378,8 @@ class CachedCalls:
         payoff = self._payoff
         if payoff.was_last_check_slow and mode == switches.ON and self._monitor.should_bypass():
             return (yield from self._monitor.time_uncached_run(self._run_uncached(args, kwargs)))
-        if payoff.has_slow_keys:
+
+        if payoff.has_slow_keys:  # let other tasks run before hashing blocks them
             yield from yield_to_event_loop()
 
         started_at = monotonic()
@@ -389,8 +390,10 @@ class CachedCalls:
             has_key = False
         else:
             payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
-            # The key is still empty if it depends on files or URLs, which have to be read first.
-            has_key = True if call.key else (yield from self._try_completing_key(call))
+            has_key = True
+            if not call.key:  # it depends on files or URLs, which have to be read first
+                has_key = yield from self._try_adding_files_to_key(call)
+
         if not has_key:
             return (yield from self._run_uncached(args, kwargs))
 
@@ -399,6 +402,8 @@ class CachedCalls:
             return (yield from self._recompute(call))
 
         value = yield from self._api.gate.guarded(self._get_or_compute(call, started_at))
+
+        # After a slow check, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
             yield from self._monitor.review_call(call, started_at, call.key)
         return value
@@ -414,7 +419,11 @@ class CachedCalls:
         # To save a request, a read that misses also reserves (claims) the key for our result. It
         # must not if another caller may get the lock, or if imports may still change the key.
         claim = Claim(api, call.key)
-        fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
+        if self._lock or call.awaited_modules:
+            fetch = api.fetch
+        else:
+            fetch = claim.fetch
+
         read = self._read_with_ttl if self._stale_s else api.lookup
         reading: Procedure[Any] = read(claim.encoded_key, fetch)
         cached = yield from api.or_recompute(reading, self._variants.on_unreadable_result)
@@ -456,7 +465,7 @@ class CachedCalls:
     def _repeat_earlier_imports(self, call: Call) -> Procedure[Call]:
         return repeat_earlier_imports(self._keys, self._catalog, call)
 
-    def _try_completing_key(self, call: Call) -> Procedure[bool]:
+    def _try_adding_files_to_key(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
         completed = yield from self._try_deriving_key(complete_key(self._keys, call))
         if completed is None:
@@ -503,7 +512,8 @@ class CachedCalls:
             deadline: If the first read has taken until this time, the lock is skipped.
         """
         # An earlier run may have imported modules, and stored its result under a key with them.
-        if call.variant == 0:
+        is_first_lookup = call.variant == 0
+        if is_first_lookup:
             with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
             if with_imports is not None and with_imports.key != call.key:
                 record_files(with_imports.keyed_paths)
@@ -663,9 +673,9 @@ class CachedCalls:
         with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
         call = with_imports or call
 
-        # A key with files or pending imports can change during a run. So an older run may still be
-        # computing under another key, and then store under ours. Deleting its key prevents that.
-        can_key_change = bool(call.group and (call.has_external_inputs or call.awaited_modules))
+        # A key can change during a run, as when the function writes one of its input files. So an
+        # older run that began under another key could store under ours, unless we delete that key.
+        can_key_change = _can_key_change(call)
         if delete_other_versions or can_key_change:
             yield from self._delete_all_versions(call.group, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
@@ -674,7 +684,7 @@ class CachedCalls:
         outcome = yield from loader.compute_and_store(LockState())
         yield from self._delete_unreplaced([call], [outcome])
 
-        # Likewise, an older run may have taken over our key, and stored under another one.
+        # If our result was rejected, an older run may have moved from our key to another one.
         if can_key_change and outcome.status is not Status.STORED:
             yield from self._delete_all_versions(call.group)
         return outcome.value
@@ -940,8 +950,8 @@ class CallLoader:
         """Run the function, and try to cache its result."""
         # If the key has changed while we waited for the lock, the new key may have a result.
         may_have_waited = lock_state.hold is not None
-        if may_have_waited and (yield from self._update_key()):
-            cached = yield from self.read()
+        if may_have_waited:
+            cached = yield from self._read_if_key_has_changed()
             if cached is not None:
                 return Outcome(cached.value, Status.ALREADY_CACHED)
 
@@ -964,6 +974,12 @@ class CallLoader:
         # This acts as if without the lock, since the holder's claim would replace a newer result.
         return CacheFill(self._context, [self.call], LockState(), self._ttl_s).can_prepare()
 
+    def _read_if_key_has_changed(self) -> Procedure[Just | None]:
+        has_changed = yield from self._update_key()
+        if not has_changed:
+            return None
+        return (yield from self.read())
+
     def _update_key(self) -> Procedure[bool]:
         """Derive the key again after a wait for the lock, and return whether it has changed.
 
@@ -971,8 +987,7 @@ class CallLoader:
         another key.
         """
         old_call = self.call
-        can_key_change = old_call.has_external_inputs or old_call.awaited_modules
-        if not can_key_change:
+        if not _can_key_change(old_call):
             return False
 
         try:
@@ -1044,6 +1059,11 @@ class CallLoader:
         except ImportedLate as late:
             yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
             return (yield from run.add_late_imports_to_key(late))
+
+
+def _can_key_change(call: Call) -> bool:
+    """Return whether a call's key depends on files, or on modules that a run may import."""
+    return bool(call.has_external_inputs or call.awaited_modules)
 
 
 def _fail_instead_of_running(step: Compute) -> Procedure[Any]:

@@ -87,6 +87,7 @@ class Payoff:
     """
 
     def __init__(self) -> None:
+        """Start from the assumption that caching saves time, with nothing measured yet."""
         self.state = State.SAVING_TIME
         self.was_last_check_slow = False
         self.has_slow_keys = False
@@ -94,9 +95,11 @@ class Payoff:
         self.check_s = 0.0
         self.run_s = 0.0
         self.threshold_s = 0.0
+
         self._wasted_s = 0.0  # the time of the checks since the last slow run
         self._waited_s = 0.0  # the total time of the runs that mostly waited
         self._computed_s = 0.0  # the total time of the other runs
+
         self._left_until_warning_s = WARN_AFTER_TOTAL_S
         self._streak: list[Check] = []
         self._first_slow_check_ended_at = 0.0

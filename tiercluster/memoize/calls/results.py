@@ -1,4 +1,4 @@
-"""Runs a cached function after a miss, and stores its result, or one for each item of a batch.
+"""Fills the cache after a miss: claims (reserves) keys, runs the function, and stores results.
 
     claim the keys --> read the tags' tokens --> compute --> store each result with its record
                                                                '--not stored--> withdraw its claim
@@ -133,6 +133,7 @@ class CacheFill:
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
     ) -> None:
+        """Set up a fill. Nothing is claimed or computed until `run`."""
         self._context = context
         self._api = context.api
         self._calls = calls
@@ -171,7 +172,7 @@ class CacheFill:
 
         metadata = yield from self._prepare()
         computation = compute(metadata)
-        if self._backup_claims:
+        if self._backup_claims:  # another caller is computing some of the same results
             backups = list(self._backup_claims.values())
             computation = self._compute_with_backup_claims(computation)
             computation = claims.withdraw_on_error(backups, computation)
@@ -180,10 +181,11 @@ class CacheFill:
         encoded_results, outcomes = yield from self._encode_all(results)
         writes = self._build_writes(encoded_results, previews)
 
-        for request in claims.group_into_requests([write.entry for write in writes]):
-            outcomes |= yield from self._store(
-                [encoded_results[index] for index in request], [writes[index] for index in request]
-            )
+        for indexes in claims.group_into_requests([write.entry for write in writes]):
+            request_results = [encoded_results[index] for index in indexes]
+            request_writes = [writes[index] for index in indexes]
+            outcomes |= yield from self._store(request_results, request_writes)
+
         return [outcomes[index] for index in range(len(results))]
 
     def _preview_calls(self) -> list[str]:
