@@ -9,7 +9,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import changes
-from tiercluster.memoize.reach.loads import MAX_LOADED
+from tiercluster.memoize.reach.lazy_loads import MAX_LOADED
 
 from .programs import program
 

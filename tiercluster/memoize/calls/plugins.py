@@ -56,7 +56,7 @@ from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.stale_memos import note_empty_memos
-from tiercluster.memoize.reach.imports import module_and_path
+from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.packages import user_package_of
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.reach.uses import static_attribute
@@ -254,6 +254,7 @@ class PluginInputs:
             self._record_source_files(_paths_of(plugins) - _script_files())
             return call
 
+        # We cannot tell which modules a plugin will use, so the result depends on all loaded ones.
         plugins |= self._find_plugins_in_script(strings)
         namespaces = _find_loaded_code(plugins, call)
         self._record_loaded_code(call, plugins, namespaces)
@@ -264,13 +265,13 @@ class PluginInputs:
         plugins = set(_plugins_by_watch.get(self._watch, ()))
         if not _plugins_of_earlier_runs.is_empty:
             for reach in call.reaches:
-                plugins |= _plugins_of_earlier_runs.recall(
-                    reach.definitions.functions, reach.names.read | reach.names.identifiers
-                )
+                functions = reach.definitions.functions
+                possible_libraries = reach.names.read | reach.names.identifiers
+                plugins |= _plugins_of_earlier_runs.recall(functions, possible_libraries)
         return plugins
 
     def _find_plugins_in_script(self, strings: CallStrings) -> set[Plugin]:
-        """Return the script and the definitions in it that the call names, if it mentions it."""
+        """If the call mentions ``__main__``, return the script and what the call names in it."""
         if not any(SCRIPT in text for text in strings.all_strings | self._watch.imports):
             return set()
 
@@ -322,16 +323,18 @@ class PluginInputs:
             for plugin in namespaces
             if isinstance(plugin, Definition) or _was_loaded_by_run(plugin)
         }
-        words = {*strings.identifiers, *re.split(r"\W", " ".join(strings.all_strings))}
+        words_in_strings = re.split(r"\W", " ".join(strings.all_strings))
+        words = {*strings.identifiers, *words_in_strings}
 
         whole_modules = self._analyze(plugins, namespaces, words, with_source=True)
         if any(script_of(function) for function in whole_modules.definitions.functions):
             self._record_source_files(_script_files())  # A plugin calls back into the script.
-        self.caveats += self._keys.settings.filter_warnings(
-            self._record_globals(call, whole_modules)
-        )
+        warnings = self._record_globals(call, whole_modules)
+        self.caveats += self._keys.settings.filter_warnings(warnings)
 
         mentioned_code = self._analyze(requested or plugins, namespaces, words, with_source=False)
+
+        # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
         helpers = mentioned_code.definitions.memoized_helpers.keys()
         note_empty_memos(helpers - self._helpers_filled_before)
 
@@ -435,7 +438,7 @@ def _module_files_named_by(names: Iterable[str]) -> set[str]:
     paths = set()
     for name in names:
         # Every module has ``__name__``, so a module's own name resolves like one of its globals.
-        module, attribute_names = module_and_path(name.replace(":", ".") + ".__name__")
+        module, attribute_names = split_at_loaded_module(name.replace(":", ".") + ".__name__")
         namespace = globals_in(module)
         path = file_of(namespace)
         if path and attribute_names[0] in namespace:
@@ -515,7 +518,7 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
         is_in_class = owner in class_names
         qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name
-        module, attribute_names = module_and_path(qualified_name)
+        module, attribute_names = split_at_loaded_module(qualified_name)
 
         # At a hit, a module that a run has loaded is missing, so only its source can be checked.
         path = file_of(globals_in(module))

@@ -156,8 +156,11 @@ class DefaultKeyRun:
         """Record the state of the process before the run, for comparison afterwards."""
         self._keys = keys
         self._scheme = scheme
+        self._settings = scheme.settings
         self._call = call
         self._workers = WorkerDetector()
+
+        # A helper under `functools.cache` may hold a value from before its inputs changed.
         self._caveats = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
@@ -166,13 +169,15 @@ class DefaultKeyRun:
         self._exclusions = _Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
         self._plugins = PluginInputs(scheme, call, self._watch)
+
+        # A path that is not in the key is a folder or does not exist. The run may add files there.
         for path in call.paths:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
-        with receiving_cookies(self._scheme.settings.scope.function):
+        with receiving_cookies(self._settings.scope.function):
             if not self._call.is_watched:
                 return (yield step)
             return (yield from patches.running(self._watch, step))
@@ -193,14 +198,18 @@ class DefaultKeyRun:
 
         self._scheme.arguments.check_unchanged(self._call)
         self._scheme.code.check_unchanged(self._call)
-        call_after = yield from complete_key(
-            self._keys, self._scheme.external.reevaluate(self._call)
-        )
-        if call_after is not self._call:  # Its files were read again.
+
+        call_after = yield from self._reread_external_inputs()
+        if call_after is not self._call:  # It has external inputs, which may have changed.
             check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(call_after)
         return call_after
+
+    def _reread_external_inputs(self) -> Procedure[Call]:
+        """Return the call with its files and its ``depends_on`` option evaluated again."""
+        call = self._scheme.external.reevaluate(self._call)
+        return (yield from complete_key(self._keys, call))
 
     def _check_no_hidden_imports(self, call: Call) -> None:
         """Raise SerializationError if the run may have executed a module that is not loaded here.
@@ -242,9 +251,7 @@ class DefaultKeyRun:
         extended_call = yield from complete_key(self._keys, extended_call)
 
         # The files are checked last, so that a change while the new key was derived is also found.
-        call_after = yield from complete_key(
-            self._keys, self._scheme.external.reevaluate(self._call)
-        )
+        call_after = yield from self._reread_external_inputs()
         check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(extended_call)
@@ -263,7 +270,7 @@ class DefaultKeyRun:
             inputs = yield from self._collect_inputs(call, checker, result, items)
         else:
             inputs = _RunInputs(per_result=[()] * _count_results(items), secrets={})
-            self._caveats += check_memos(self._scheme.settings, call, guessed={}, seen={})
+            self._caveats += check_memos(self._settings, call, guessed={}, seen={})
         self._keys.caveats.add(*self._caveats)
 
         # Library versions and secrets are stored, too. A change of those causes only a warning.
@@ -289,16 +296,15 @@ class DefaultKeyRun:
 
         # Native code opens files unseen, so any string that the function had may name an input.
         extra_values = (*items, *self._environment_values())
-        strings = collect_call_strings(
-            self._scheme.settings.function, call_with_plugins, extra_values
-        )
+        strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         per_result = yield FileWork(partial(recording.collect_inputs, result, items))
 
+        # Now that the inputs are known, check again for helpers that have cached outdated values.
         states = recording.states()
         self._caveats += check_memos(
-            self._scheme.settings, call_with_plugins, guessed=states.guessed, seen=states.seen
+            self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
         )
         self._caveats += recording.caveats
         return _RunInputs(per_result, recording.secrets())
@@ -312,9 +318,8 @@ class DefaultKeyRun:
             return
 
         for reach in call.reaches:
-            for name in SERVICE_VARIABLES.recall(
-                reach.definitions.functions, reach.names.read | reach.names.identifiers
-            ):
+            possible_libraries = reach.names.read | reach.names.identifiers
+            for name in SERVICE_VARIABLES.recall(reach.definitions.functions, possible_libraries):
                 self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
     def _environment_values(self) -> Iterator[str]:
@@ -335,7 +340,7 @@ class DefaultKeyRun:
 
         # It imports modules by computed names, and we could not see which ones.
         if self._watch.has_workers or not self._call.is_watched:
-            yield from self._scheme.settings.filter_warnings(call.computed_imports)
+            yield from self._settings.filter_warnings(call.computed_imports)
 
         # It unpickled objects of classes whose code is not in the key.
         yield from self._scheme.code.warn_of_code_outside_key(call, self._watch.unpickled)

@@ -3,7 +3,7 @@
     if self._model is None:         if name not in _models:
         self._model = load(NAME)        _models[name] = load(name)
 
-`reach.loads` uses this to judge variables, and `hashing.cache_attributes` to judge attributes.
+`reach.lazy_loads` uses this to judge variables, and `hashing.cache_attributes` to judge attributes.
 """
 
 from __future__ import annotations

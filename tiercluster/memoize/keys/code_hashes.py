@@ -18,7 +18,7 @@ from tiercluster.memoize.hashing.constants import release_unused
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.inputs import files
 from tiercluster.memoize.reach.descriptions import VariableDescription
-from tiercluster.memoize.reach.imports import import_ahead, module_and_path
+from tiercluster.memoize.reach.imports import import_ahead, split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import IndexedVariables, SelectedInputs
 from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import Reach, reach_of
@@ -198,7 +198,7 @@ class CodeHasher:
 
     def hash_global(self, dotted_name: str) -> bytes:
         """Return the hash of a global or a class attribute, such as "shop.Order.TAX_RATE"."""
-        module, attribute_path = module_and_path(dotted_name)
+        module, attribute_path = split_at_loaded_module(dotted_name)
         value = static_attribute(module, attribute_path)
         if value is MISSING:
             return files.ABSENT

@@ -23,7 +23,7 @@ Code:
 uses               whether code reads a variable or changes it
 members            which members of a class are part of the key
 trackers           methods that only do bookkeeping, such as those of a rate limiter
-loads              variables that are loaded on first use
+lazy_loads         variables that are loaded on first use
 random_draws       draws from the global random generators
 string_references  the globals that SQL queries and formulas refer to
 imports            imports inside functions

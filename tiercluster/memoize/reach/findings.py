@@ -18,7 +18,7 @@ from tiercluster.memoize.inputs.value_strings import HeldString
 from tiercluster.memoize.symbols import Symbol
 
 from .guards import GuardRange, Guards
-from .loads import Contents, Load
+from .lazy_loads import LazyLoad, Outlines
 from .selections import Selection
 from .summaries import Summary
 from .tracking import Context, Tracking
@@ -89,7 +89,7 @@ class HashedVariable(NamedTuple):
     has_tensors: bool = False
     is_mutable: bool = True
     summary: Summary | None = None
-    contents: Contents = {}
+    contents: Outlines = {}
 
 
 class IndexedVariable(NamedTuple):
@@ -120,7 +120,7 @@ class OwnChange(NamedTuple):
     digest_after: bytes
     writers: frozenset[str]
     is_in_place: bool
-    loads: Sequence[Load]
+    loads: Sequence[LazyLoad]
 
 
 # --- where a search starts ----------------------------------------------------------------------
@@ -290,7 +290,7 @@ class Writes:
     assigners: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
     altered_globals: set[str] = field(default_factory=set)
     changes: list[OwnChange] = field(default_factory=list)
-    loads: list[Load] = field(default_factory=list)
+    loads: list[LazyLoad] = field(default_factory=list)
 
 
 @dataclass(eq=False)

@@ -65,7 +65,7 @@ def absolute_name(statement: Import, namespace: dict[str, Any]) -> str:
     return resolve_name("." * statement.level + statement.module, namespace.get("__package__"))
 
 
-def first_unimported(name: str, statement: Import) -> str | None:
+def first_unimported_module(name: str, statement: Import) -> str | None:
     """Return the first module that an import of ``name`` would execute; None if all are loaded."""
     # Importing ``a.b.c`` first imports ``a`` and ``a.b``.
     parts = name.split(".")
@@ -92,7 +92,7 @@ def source_files(name: str) -> list[str]:
     return []
 
 
-def module_and_path(qualified_name: str) -> tuple[Any, list[str]]:
+def split_at_loaded_module(qualified_name: str) -> tuple[Any, list[str]]:
     """Split a dotted name into the innermost loaded module, or None, and the attributes after it.
 
     For example, ``shop.config.Options.rate`` gives the module ``shop.config`` and the list
@@ -106,7 +106,7 @@ def module_and_path(qualified_name: str) -> tuple[Any, list[str]]:
     return None, [qualified_name]
 
 
-def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
+def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
     """Yield the globals of the user's modules that the main script names, and so may have set.
 
     A module that is imported by a computed name may read them, as after ``config.RATE = 2``. Each
@@ -151,7 +151,7 @@ def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> list[Cavea
     return importer.warnings
 
 
-def may_prepare(function: FunctionType) -> bool:
+def may_affect_later_imports(function: FunctionType) -> bool:
     """Return whether a function may affect later imports, as by changing `sys.path`."""
     analysis = analyze(function.__code__)
 

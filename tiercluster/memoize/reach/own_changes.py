@@ -17,7 +17,7 @@ from tiercluster.memoize.hashing.changes import accept_if_only_fills
 from tiercluster.memoize.symbols import Symbol
 
 from .findings import Findings, HashedVariable, OwnChange, VariableId
-from .loads import loads_between
+from .lazy_loads import find_lazy_loads
 
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -87,7 +87,7 @@ def _remember_change(
     if earlier and earlier.digest_after == new.fingerprint.digest:
         return  # this run has not changed the variable any further
 
-    loads = loads_between(old.id.name, old.contents, new.contents, reach.definitions.functions)
+    loads = find_lazy_loads(old.id.name, old.contents, new.contents, reach.definitions.functions)
     if earlier and loads:
         # The combined change is lazy loading only if the earlier change was, too.
         loads_by_name = {load.name: load for load in [*loads, *earlier.loads]}

@@ -37,8 +37,8 @@ from .findings import (
     SelectedDefinition,
     VariableId,
 )
-from .imports import may_prepare
-from .loads import Load, may_load
+from .imports import may_affect_later_imports
+from .lazy_loads import LazyLoad, may_load_attribute
 from .own_changes import accept_own_changes, variables_changed_by
 from .packages import PackageTooLarge
 from .random_draws import RandomUse, random_use_in
@@ -151,7 +151,7 @@ class Reach(Findings):
     @cached_property
     def may_affect_imports(self) -> bool:
         """Whether an import before the call might give a different module than one during it."""
-        return any(may_prepare(function) for function in self.definitions.functions)
+        return any(may_affect_later_imports(function) for function in self.definitions.functions)
 
     # --- what the arguments of a call add -------------------------------------------------------
 
@@ -229,7 +229,7 @@ class Reach(Findings):
 
     @cached_property
     def memo_digests(self) -> dict[Any, bytes | None]:
-        """For each `functools.cache` helper and each `Load`, a hash of the code that fills it.
+        """For each `functools.cache` helper and each `LazyLoad`, a hash of the code that fills it.
 
         A helper's hash is None if it cannot be computed, or if the helpers before it have used up
         `MAX_MEMO_WORK`.
@@ -254,12 +254,14 @@ class Reach(Findings):
         """Return a hash for each method that may load an attribute on first use."""
         if attribute not in self._loader_digests:
             methods = self.definitions.functions
-            loaders = [method for method in methods if may_load(method, attribute)]
+            loaders = [method for method in methods if may_load_attribute(method, attribute)]
             with suppress(UnhashableVariable):
-                self._loader_digests[attribute] = set(self._hash_loaders(Load(attribute, loaders)))
+                self._loader_digests[attribute] = set(
+                    self._hash_loaders(LazyLoad(attribute, loaders))
+                )
         return self._loader_digests.get(attribute, ())
 
-    def _hash_loaders(self, load: Load) -> Iterator[bytes]:
+    def _hash_loaders(self, load: LazyLoad) -> Iterator[bytes]:
         """Yield a hash of the code and inputs of each function that lazily loads a value.
 
         The variables that such a function assigns are its output, so they are left out.

@@ -9,7 +9,7 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import CodeAnalysis, Import, Use
 from tiercluster.memoize.code.origins import globals_in, is_user_package
-from tiercluster.memoize.reach.imports import absolute_name, first_unimported, source_files
+from tiercluster.memoize.reach.imports import absolute_name, first_unimported_module, source_files
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import leads_to_program_input
 from tiercluster.values.classes import SCRIPT
@@ -39,7 +39,7 @@ class LocalImports:
             return []
         self._state.labels.modules.add(package)
 
-        if is_user_module and (pending_module := first_unimported(name, statement)):
+        if is_user_module and (pending_module := first_unimported_module(name, statement)):
             is_in_own_body = self._is_in_cached_function(function, code, statement)
             self._note_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
             return []

@@ -14,7 +14,7 @@ from tiercluster.memoize.code.origins import file_of, globals_in, is_user_code, 
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
-from tiercluster.memoize.reach.imports import shared_variables
+from tiercluster.memoize.reach.imports import globals_named_by_script
 from tiercluster.memoize.reach.selections import is_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable
@@ -135,7 +135,7 @@ class ReferenceResolver:
             warnings.computed_imports.append(messages.unnoticed_input(subject, use.name))
             if is_first:
                 # The imported module may read any setting that the script has assigned.
-                for shared_namespace, name in shared_variables():
+                for shared_namespace, name in globals_named_by_script():
                     self.add_whole_global(shared_namespace, name, context)
 
     # --- any variable ---------------------------------------------------------------------------

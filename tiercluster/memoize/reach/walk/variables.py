@@ -15,7 +15,7 @@ from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.findings import HashedVariable, OwnChange, VariableId, VariableRef
 from tiercluster.memoize.reach.guards import GuardRange
-from tiercluster.memoize.reach.loads import contents_of
+from tiercluster.memoize.reach.lazy_loads import outline_value
 from tiercluster.memoize.reach.own_changes import latest_own_change
 from tiercluster.memoize.reach.packages import WORK_OF_VARIABLE
 from tiercluster.memoize.reach.selections import WHOLE, Selection
@@ -176,7 +176,7 @@ class VariableHasher:
             paths=description.paths,
             has_tensors=description.has_tensors,
             is_mutable=description.is_volatile or not description.guards.is_empty,
-            contents={} if selection else contents_of(value),
+            contents={} if selection else outline_value(value),
         )
 
     def _options_for(self, context: Context) -> HashOptions:

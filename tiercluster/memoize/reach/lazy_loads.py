@@ -30,14 +30,14 @@ MAX_LOADED: Final = 10_000  # items of a dict; adding to a larger one is never a
 
 
 @dataclass(frozen=True, eq=False)
-class Load:
+class LazyLoad:
     """A variable or attribute that was loaded on first use, and the functions that load it."""
 
     name: str
     loaders: Sequence[FunctionType]
 
 
-class Content(NamedTuple):
+class Outline(NamedTuple):
     """An outline of what a variable or an attribute holds, to compare before and after a run.
 
     Attributes:
@@ -50,7 +50,7 @@ class Content(NamedTuple):
     loaded_count: int | None
     property_function: Any = None
 
-    def has_grown_since(self, before: Content | None) -> bool:
+    def has_grown_since(self, before: Outline | None) -> bool:
         """Return whether a placeholder was replaced, or further objects were added."""
         if self.loaded_count is None:
             return False
@@ -59,21 +59,21 @@ class Content(NamedTuple):
         return self.loaded_count > before.loaded_count
 
 
-# The content of each attribute of a variable's value, and that of the variable itself under None.
-Contents = Mapping[str | None, Content]
+# The outline of each attribute of a variable's value, and that of the variable itself under None.
+Outlines = Mapping[str | None, Outline]
 
 
-def contents_of(value: Any) -> Contents:
+def outline_value(value: Any) -> Outlines:
     """Outline a variable's value, and its attributes if it is an object of the user's."""
-    contents: dict[str | None, Content] = {None: Content(id(value), _count_loaded_objects(value))}
+    outlines: dict[str | None, Outline] = {None: Outline(id(value), _count_loaded_objects(value))}
 
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
         for name, attribute in attributes(value).items():
             descriptor = static_attribute(cls, (name,))
             function = descriptor.func if type(descriptor) is cached_property else None
-            contents[name] = Content(id(attribute), _count_loaded_objects(attribute), function)
-    return contents
+            outlines[name] = Outline(id(attribute), _count_loaded_objects(attribute), function)
+    return outlines
 
 
 def _count_loaded_objects(value: Any) -> int | None:
@@ -95,9 +95,9 @@ def _count_loaded_objects(value: Any) -> int | None:
     return 1 if is_filled_collection else 0
 
 
-def loads_between(
-    variable: str, before: Contents, after: Contents, functions: Sequence[FunctionType]
-) -> list[Load]:
+def find_lazy_loads(
+    variable: str, before: Outlines, after: Outlines, functions: Sequence[FunctionType]
+) -> list[LazyLoad]:
     """Return the lazy loads that explain a variable's change; none if it changed in another way.
 
     Args:
@@ -119,24 +119,24 @@ def loads_between(
         loaders = _find_loaders(loaded_name, after[name], functions)
         if not loaders:
             return []
-        loads.append(Load(loaded_name, loaders))
+        loads.append(LazyLoad(loaded_name, loaders))
     return loads
 
 
-def may_load(method: FunctionType, name: str) -> bool:
+def may_load_attribute(method: FunctionType, name: str) -> bool:
     """Return whether a method assigns an attribute, or is its `cached_property`."""
     return name == method.__name__ or name in analyze(method.__code__).assigned
 
 
 def _find_loaders(
-    name: str, content: Content, functions: Sequence[FunctionType]
+    name: str, outline: Outline, functions: Sequence[FunctionType]
 ) -> list[FunctionType]:
     """Return the functions that lazily load a variable or attribute.
 
     Return none if any function other than a constructor stores its arguments there, because the
     value then depends on which call came first.
     """
-    loaders = [function for function in functions if function is content.property_function]
+    loaders = [function for function in functions if function is outline.property_function]
     for function in functions:
         code = function.__code__
         if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
