@@ -575,7 +575,7 @@ class BatchedCalls(CachedCalls):
         # A call that has missed may have a result under one of its alternative keys (variants).
         if len(into) - size_before < len(calls):
             yield from self._variants.detect_variants(calls)
-        if self._keys.scheme.has_outdated:
+        if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
             choices = yield from self._variants.choose(missed_calls)
             for call, choice in zip(missed_calls, choices, strict=True):
@@ -671,7 +671,7 @@ class BatchedCalls(CachedCalls):
             total_missing: The number of uncached items in the user's whole call.
         """
         # Avoid overwriting results that are still right for other files or environments.
-        if mode == switches.ON and self._keys.scheme.has_outdated:
+        if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
         whole_call = shared_call.including(item_calls)

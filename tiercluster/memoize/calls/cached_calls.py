@@ -419,6 +419,7 @@ class CachedCalls:
         # To save a request, a read that misses also reserves (claims) the key for our result. It
         # must not if another caller may get the lock, or if imports may still change the key.
         claim = Claim(api, call.key)
+        fetch: Fetch
         if self._lock or call.awaited_modules:
             fetch = api.fetch
         else:

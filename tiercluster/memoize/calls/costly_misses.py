@@ -53,7 +53,7 @@ class CostlyMisses:
         self._count_costly_run(calls[0].version)
 
         # A search takes several requests, so it is rationed unless it is sure to find something.
-        calls_with_old_results = [call for call in calls if call.has_unusable]
+        calls_with_old_results = [call for call in calls if call.has_unusable_results]
         if not calls_with_old_results and not self._is_search_due():
             return
 

@@ -146,7 +146,7 @@ class Explainer:
 
             # If the result is under one of the call's other keys, make real calls look there too.
             if encoded_key != self._api.space.encode_key(call.key):
-                self._keys.scheme.has_outdated = True
+                self._keys.scheme.searches_all_variants = True
 
             trace = unpack_trace(entry.metadata.trace) or Trace()
             changed = self._keys.advisories.changed(trace.advisories, call)

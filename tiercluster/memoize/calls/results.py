@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -451,8 +451,7 @@ class CacheFill:
         return outcomes
 
 
-@dataclass(slots=True)
-class _Writer:
+class _Writer(NamedTuple):
     """Stores encoded results, now or after an outage.
 
     Attributes:
@@ -529,7 +528,7 @@ class _Writer:
             yield from claims.withdraw([claim])
             return False
 
-        yield from replace(self, ttl_s=remaining_ttl_s).store([write])
+        yield from self._replace(ttl_s=remaining_ttl_s).store([write])
         yield from self.record_stored([write])
         return claim.state is State.STORED
 

@@ -129,7 +129,7 @@ class Variants:
         only one result, so the user is warned at once instead.
         """
         if self._scheme.has_variants:
-            self._scheme.has_outdated = True
+            self._scheme.searches_all_variants = True
         else:
             self._warn_unreadable(error)
 
@@ -146,8 +146,7 @@ class Variants:
         checked, and only once per process.
         """
         scheme = self._scheme
-        already_searches_all = scheme.has_outdated
-        if not scheme.has_variants or already_searches_all or self._has_tried_detection:
+        if not scheme.has_variants or scheme.searches_all_variants or self._has_tried_detection:
             return
         self._has_tried_detection = True
 
@@ -159,7 +158,7 @@ class Variants:
             peek = PeekOp(other_keys)
             yield peek
             if any(peek.versions):  # an absent key has version 0
-                scheme.has_outdated = True
+                scheme.searches_all_variants = True
 
     def choose(self, calls: Sequence[Call], *, always: bool = False) -> Procedure[list[Choice]]:
         """Find a variant with a usable result for each call, or else one to store a result in.
@@ -167,7 +166,7 @@ class Variants:
         Unless ``always`` is set, nothing is read until the function has met an unusable result. A
         call keeps its variant if nothing is read, or if the read fails.
         """
-        should_search = self._scheme.has_variants and (always or self._scheme.has_outdated)
+        should_search = self._scheme.has_variants and (always or self._scheme.searches_all_variants)
         if not should_search:
             return [Choice(call) for call in calls]
 
@@ -214,7 +213,7 @@ class Variants:
 
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
-        call.has_unusable = bool(stored)
+        call.has_unusable_results = bool(stored)
 
         oldest_first = {number: stored[number] for number in reversed(newest_first)}
         number = _variant_for_new_result(oldest_first, self._scheme.input_checker.location_hash())

@@ -70,8 +70,8 @@ class DefaultKeys:
         external: Hashes the files, and whatever ``depends_on`` lists.
         input_checker: Checks whether the inputs recorded with a result are unchanged here.
         has_variants: Always True: a call may have several results (`calls/variants.py`).
-        has_outdated: Whether a read has found a result whose inputs had changed. Misses then also
-            try the other results that are stored for the same call.
+        searches_all_variants: Whether misses also try the other results that are stored for the
+            same call. This is set once a read has found a result whose inputs had changed.
         calls: The calls in progress, among which `Trust` finds the one that a read is for.
     """
 
@@ -85,7 +85,7 @@ class DefaultKeys:
         self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
 
         self.has_variants = True
-        self.has_outdated = False
+        self.searches_all_variants = False
         self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
 
     # --- the key of a call ----------------------------------------------------------------------

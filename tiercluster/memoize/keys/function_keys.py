@@ -172,7 +172,7 @@ class CustomKeys:
     """
 
     has_variants = False
-    has_outdated = False
+    searches_all_variants = False
     input_checker = DEFAULT_CHECKER
 
     def __init__(

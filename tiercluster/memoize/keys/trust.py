@@ -102,7 +102,7 @@ class Trust:
             are_unchanged = yield from self._check_inputs(encoded_key, data, trace)
             if not are_unchanged:
                 # From now on, lookups also try the other results that are stored for a call.
-                scheme.has_outdated = scheme.has_variants
+                scheme.searches_all_variants = scheme.has_variants
                 return False
             scheme.input_checker.report_to_callers(trace.inputs)
 
