@@ -318,7 +318,7 @@ def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_
 
         site.disks["n2"].set(Call.READ, delay_s=0.05)
         wait_until(is_out, "it is taken out", 2 * WAIT_TIMEOUT_S)
-        site.is_down("slow: p95 of reads")
+        site.is_down("slow: for several seconds")
         site.disks["n2"].set(Call.READ)
         site.has_lost_nothing()
         assert "its data is kept" in site.do("tier", "why", REF)

@@ -98,7 +98,7 @@ def test_one_slow_disk_is_taken_out_but_three_equally_slow_ones_are_not(tmp_path
         kept=kept,
         of=len(KEYS),
     )
-    assert why["reason"].startswith("slow: p95 of ")
+    assert why["reason"].startswith("slow: for several seconds")
     assert states.pop("n2/cold") in ("DOWN", "RECOVERING")
     assert set(states.values()) == {"UP"}
     assert {e["ref"] for e in down} == {"n2/cold"}

@@ -124,7 +124,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PROBE: lambda: plain(wire.Probe(TEXT)),
     Kind.FAULT: lambda: plain(wire.Fault("hot", TEXT, 0.0, 0.0)),
     Kind.PEER_PING: lambda: plain(wire.Ping("n2", TEXT, 0, 0, "", False)),
-    Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
+    Kind.PEER_SLOWNESS: lambda: plain(wire.SlownessQuery()),
     Kind.PEER_CLUSTER: lambda: plain(wire.ClusterInfo("n2", "", 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.BACKFILL: lambda: plain(wire.StartBackfill("n2", "", "", SLOTS * 9)),

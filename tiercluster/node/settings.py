@@ -106,24 +106,9 @@ class DetectorSettings:
 
 @dataclass(frozen=True, slots=True)
 class SlownessSettings:
-    """When to take out a tier that works, but much more slowly than those of its peers."""
+    """What happens to a disk that works, but much more slowly than those of its peers."""
 
-    factor: float = 5.0  # times the median of the peers' 95th percentiles
-    floor_s: float = 0.03  # anything faster than this is never slow
-    pace_window_s: float = 4.0  # the window of a percentile
-    sustain_s: float = 8.0  # slow for this long without a break
-    samples: int = 10  # operations in the window, here and on each peer
     eject: bool = True  # False: only report it
-
-    def __post_init__(self) -> None:
-        if self.factor <= 1 or self.floor_s <= 0 or self.pace_window_s <= 0:
-            raise ValueError("factor must be above 1, floor_s and pace_window_s above 0")
-        if self.sustain_s <= self.pace_window_s:
-            raise ValueError(
-                "sustain_s must be above pace_window_s, or a single latency spike would be enough"
-            )
-        if self.samples < 1:
-            raise ValueError("samples must be at least 1: an idle tier is not slow")
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,23 @@ SECTOR_BYTES = 512  # Linux counts in this unit, whatever the disk's own is
 
 
 class DiskTraffic(NamedTuple):
-    """Running totals: the number of reads, and the bytes that were read or written."""
+    """Running totals: the numbers of reads and of writes, and the bytes that both have moved."""
 
-    reads: int
-    moved_bytes: int
+    reads: int = 0
+    writes: int = 0
+    moved_bytes: int = 0
+
+    @property
+    def operations(self) -> int:
+        return self.reads + self.writes
+
+    def since(self, earlier: DiskTraffic) -> DiskTraffic:
+        """Return the traffic since an earlier reading. A remount may have reset the totals."""
+        return DiskTraffic(
+            reads=max(self.reads - earlier.reads, 0),
+            writes=max(self.writes - earlier.writes, 0),
+            moved_bytes=max(self.moved_bytes - earlier.moved_bytes, 0),
+        )
 
 
 def disk_traffic(directory: str) -> DiskTraffic:
@@ -27,13 +40,14 @@ def disk_traffic(directory: str) -> DiskTraffic:
     The page cache adds nothing to either.
     """
     if sys.platform == "win32":
-        return DiskTraffic(0, 0)
+        return DiskTraffic()
     with suppress(OSError, ValueError):
         device = os.stat(directory).st_dev
         with open(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat", "rb") as file:
-            reads, _, read_sectors, _, _, _, written_sectors, *_ = map(int, file.read().split())
-        return DiskTraffic(reads, (read_sectors + written_sectors) * SECTOR_BYTES)
+            counters = [int(word) for word in file.read().split()]
+        reads, _, read_sectors, _, writes, _, written_sectors, *_ = counters
+        return DiskTraffic(reads, writes, (read_sectors + written_sectors) * SECTOR_BYTES)
     used = resource.getrusage(resource.RUSAGE_SELF)
     if sys.platform == "linux":
-        return DiskTraffic(0, (used.ru_inblock + used.ru_oublock) * SECTOR_BYTES)
-    return DiskTraffic(used.ru_inblock, 0)  # other systems count operations
+        return DiskTraffic(moved_bytes=(used.ru_inblock + used.ru_oublock) * SECTOR_BYTES)
+    return DiskTraffic(used.ru_inblock, used.ru_oublock)  # other systems count operations

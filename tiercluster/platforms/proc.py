@@ -13,6 +13,19 @@ OWN_PROCESS = Path("/proc/self")  # its links lead to open files even after thes
 MOUNTS = OWN_PROCESS / "mountinfo"
 
 
+def is_thread_runnable(thread_id: int) -> bool:
+    """Return whether a thread of this process is computing or waiting for a CPU.
+
+    ``thread_id`` is its native id. The result is False if the system does not tell.
+    """
+    try:
+        status = (OWN_PROCESS / "task" / str(thread_id) / "stat").read_bytes()
+    except OSError:
+        return False
+    after_name = status.rpartition(b")")[2]  # the line is "PID (NAME) STATE ..."
+    return after_name.split()[:1] == [b"R"]
+
+
 def file_system_type(path: Path) -> str:
     """Return the type of the path's file system, such as "ext4", or "" if it is not listed.
 

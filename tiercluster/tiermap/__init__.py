@@ -37,6 +37,7 @@ from .types import (
     NO_STATE,
     ON_ETCD,
     READ_ONLY,
+    SLOW,
     STOPPED,
     TIERS,
     AdminState,
@@ -73,7 +74,6 @@ from .types import (
 if TYPE_CHECKING:
     from .command_encoding import decode_command, encode_command
     from .commands import (
-        SLOW,
         AbandonStep,
         AwaitDisks,
         Barrier,

@@ -19,6 +19,7 @@ from .types import (
     DEFAULT_REPLICAS,
     MAX_MEMBERS,
     MAX_REPLICAS,
+    SLOW,
     TIERS,
     Address,
     Count,
@@ -44,8 +45,6 @@ from .types import (
 
 Tiers = Annotated[tuple[Tier, ...], Size(len(TIERS))]
 Incarnations = Annotated[tuple[tuple[NodeId, Id], ...], Size(MAX_MEMBERS)]  # with their members
-
-SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

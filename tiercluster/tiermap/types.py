@@ -56,6 +56,7 @@ MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 # The reasons of a DRAINING tier that waits for other copies only while they are being made, and of
 # one that no longer does.
+SLOW = "slow: "  # begins the reason of a tier that was taken out for being slow
 FORCED = "drain forced"
 GIVEN_UP = "drain forced; no other node takes what is left"
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
@@ -299,6 +300,11 @@ class TierRecord:
         Its node must also be UP, which is not checked here.
         """
         return self.health is Health.UP and self.admin is AdminState.IN
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the tier is out of service for being slow, and not for a failure."""
+        return self.health is Health.DOWN and self.reason.startswith(SLOW)
 
     @property
     def is_forced(self) -> bool:

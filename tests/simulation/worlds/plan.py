@@ -13,7 +13,6 @@ from tiercluster.node.settings import (
     DetectorSettings,
     NodeSettings,
     RecoverySettings,
-    SlownessSettings,
     TierSettings,
 )
 from tiercluster.values.keys import namespaced_key
@@ -32,10 +31,6 @@ RECOVERY = RecoverySettings(
     routine_probe_s=600.0,
 )
 IDLE_PROBE_S = 1.0  # in place of that, where the cluster is idle; other worlds end sooner
-
-# In every eighth world members compare their disks, and call one slow soon.
-HASTY = SlownessSettings(factor=1.5, floor_s=0.0015, pace_window_s=0.5, sustain_s=0.6, samples=2)
-QUIET = SlownessSettings(samples=10**9)
 
 NEVER_S = 1e9
 MANY = 80  # keys
@@ -1015,14 +1010,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         cold=tiers[2],
         recovery=replace(RECOVERY, routine_probe_s=_routine_probe_s(plan)),
         detector=DetectorSettings(rejoin_max_s=1.0),
-        slowness=_slowness(plan),
     )
-
-
-def _slowness(plan: Plan) -> SlownessSettings:
-    if not plan.compares:
-        return QUIET
-    return HASTY if plan.disk_bytes_per_s == math.inf else SlownessSettings(samples=2)
 
 
 def _small(settings: TierSettings, capacity_bytes: int) -> TierSettings:

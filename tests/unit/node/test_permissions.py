@@ -35,7 +35,7 @@ NODES = {
     Kind.WANT_ROWS,
     Kind.HAS_FETCHED,
     Kind.PEER_PING,
-    Kind.PEER_PACE,
+    Kind.PEER_SLOWNESS,
     Kind.REPLICA_GET,
     Kind.REPLICA_KEYS,
     Kind.REPLICA_VERSIONS,

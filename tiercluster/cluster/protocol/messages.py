@@ -638,6 +638,21 @@ class Refusal(Result):
     text: str
 
 
+@dataclass(frozen=True, slots=True)
+class Slowness:
+    """How slow a disk was in a speed test, in each direction. Anything above 1 is slow."""
+
+    writing: float
+    reading: float
+
+
+@message
+class SlownessReply(Result):
+    """The result of a node's recent speed tests; None if it has none yet."""
+
+    slowness: Slowness | None
+
+
 @message
 class Ack(Result):
     """The answer to a request that has no result."""
@@ -1046,20 +1061,8 @@ class Ping(Fields):
 
 
 @message
-class Paced(Fields):
-    """A report of the recent latency of one of the sender's tiers. It needs no answer.
-
-    ``read_us`` and ``write_us`` are 95th percentiles in microseconds, over ``reads`` and ``writes``
-    operations.
-    """
-
-    node: str
-    incarnation: str
-    tier: str
-    read_us: Unsigned
-    reads: Unsigned
-    write_us: Unsigned
-    writes: Unsigned
+class SlownessQuery(Fields):
+    """A request for the result of recent speed tests, from a node whose own disk seems slow."""
 
 
 @message
@@ -1371,7 +1374,7 @@ class Kind(IntEnum):
     REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE
     REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
     BACKFILL = 45, StartBackfill, Ack, Role.NODE, Route.ENGINE
-    PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
+    PEER_SLOWNESS = 46, SlownessQuery, SlownessReply, Role.NODE, Route.ENGINE
     PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
     DROP_VALUES = 50, DropValues, Ack, Role.NODE, Route.ENGINE
     NOTE_READS = 51, NoteReads, Ack, Role.NODE, Route.ENGINE

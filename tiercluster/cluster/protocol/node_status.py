@@ -26,8 +26,8 @@ AWAITS_DISK = "waiting for its disk"  # begins the reason of a node whose store 
 class TierReport:
     """The status of one tier, as its own node sees it.
 
-    Hits and misses count from the start of the process. The latencies are 95th percentiles over the
-    last few seconds, and None if nothing was measured.
+    Hits and misses count from the start of the process. ``waiting_share`` is the share of the last
+    few seconds, from 0 to 1, in which a disk has kept work waiting. It is None for a memory tier.
     """
 
     tier: str = ""
@@ -40,8 +40,8 @@ class TierReport:
     note: str = ""  # read-only, shrunk
     errors: int = 0  # recent I/O errors and corrupt reads
     latched: bool = False  # the tier has failed so often that it is no longer probed
-    reads_p95_s: float | None = None
-    writes_p95_s: float | None = None
+    waiting_share: float | None = None
+    is_slow: bool = False  # it is in service, and has been slow for several seconds
 
     @property
     def is_tripped(self) -> bool:

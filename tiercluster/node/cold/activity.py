@@ -87,12 +87,12 @@ class ActivityReporter:
         if not (work.commands or work.operations or self._has_begun.is_set()):
             return False
         self._read_from_disk()
-        after = disk_traffic(self._directory)
+        traffic = disk_traffic(self._directory).since(before)
         self.reports += 1
         report = ColdActivity(
             took_s=monotonic() - began,
-            reads=max(after.reads - before.reads, 0),
-            moved_bytes=max(after.moved_bytes - before.moved_bytes, 0),
+            reads=traffic.reads,
+            moved_bytes=traffic.moved_bytes,
             is_awaited=bool(work.operations) or work.commands > work.at_network,
             longest_s=max(self._ages_s.values(), default=0.0),
         )

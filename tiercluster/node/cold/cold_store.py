@@ -33,7 +33,7 @@ from .directory import (
     remove_marker,
     set_aside,
 )
-from .disk import Damaged, Flusher
+from .disk import Damaged, Flusher, Operations
 from .ledger import LedgerFile
 from .log import Block, BlockLog, Segment, check_files, stored_bytes
 from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
@@ -71,9 +71,18 @@ class ColdStore:
     Args:
         data: The node's data directory, if that is not the parent of ``directory``.
         node: The node's id.
+        operations: Lists the store's I/O, so that other threads can watch it.
     """
 
-    def __init__(self, directory: str, faults: Faults, data: str = "", node: str = "") -> None:
+    def __init__(
+        self,
+        directory: str,
+        faults: Faults,
+        data: str = "",
+        node: str = "",
+        operations: Operations | None = None,
+    ) -> None:
+        self._operations = operations or Operations()
         self._node = node
         self._path = directory
         self._data = data
@@ -83,7 +92,7 @@ class ColdStore:
         self._log: BlockLog | None = None  # kept after a close, for reopening
         self._ledger: LedgerFile | None = None
         self._was_marker_unreadable = False
-        self.flusher = Flusher()
+        self.flusher = Flusher(self._operations)
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
     @property
@@ -461,7 +470,8 @@ class ColdStore:
 
     def _caught(self, work: Callable[[], T]) -> T | Failure:
         try:
-            return work()
+            with self._operations.running():
+                return work()
         except Damaged as damage:
             return Failure(FailureKind.CORRUPT, str(damage))
         except OSError as error:

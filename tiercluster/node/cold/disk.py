@@ -27,6 +27,50 @@ class Damaged(Exception):
     """Data on the disk is corrupt."""
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class Operation:
+    """One piece of I/O that a thread is carrying out.
+
+    Attributes:
+        thread_id: The thread's native id.
+        is_bulk: It is a single read, write or flush of bulk data, and not a whole command.
+    """
+
+    thread_id: int
+    is_bulk: bool
+
+
+class Operations:
+    """The I/O that the threads of the cold process have under way. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._under_way: set[Operation] = set()
+        self._has_begun = threading.Event()
+
+    @contextmanager
+    def running(self, *, is_bulk: bool = False) -> Iterator[None]:
+        """List the calling thread's I/O for as long as the block runs."""
+        operation = Operation(threading.get_native_id(), is_bulk)
+        self._under_way.add(operation)
+        if not self._has_begun.is_set():
+            self._has_begun.set()
+        try:
+            yield
+        finally:
+            self._under_way.remove(operation)
+
+    def under_way(self) -> set[Operation]:
+        return self._under_way.copy()
+
+    def wait_for_any(self, timeout_s: float | None = None) -> bool:
+        """Wait until an operation is under way, or return False after the timeout.
+
+        Only one thread may wait.
+        """
+        self._has_begun.clear()
+        return bool(self._under_way) or self._has_begun.wait(timeout_s)
+
+
 @dataclass(frozen=True, slots=True)
 class _Extent:
     """A newly written range of a file. Flushing the last one also syncs the file's metadata."""
@@ -44,12 +88,11 @@ class Flusher:
 
     Attributes:
         flushes: Counts the flushes that have ended.
-        flushing: Identifies the flush that is at the disk; None if there is none.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, operations: Operations | None = None) -> None:
         self.flushes = 0
-        self.flushing: object = None
+        self._operations = operations or Operations()
         self._thread = ThreadPoolExecutor(1, "flusher")
         self._changed = threading.Condition()
         self._waiting: deque[_Extent] = deque()
@@ -97,9 +140,8 @@ class Flusher:
     def _run(self) -> None:
         """Flush until the queue is empty."""
         while (extent := self._next()) is not None:
-            self.flushing = object()
-            error = _flush(extent)
-            self.flushing = None
+            with self._operations.running(is_bulk=True):
+                error = _flush(extent)
             with self._changed:
                 self._error = self._error or error
                 self._flushed_bytes += extent.size

@@ -53,7 +53,7 @@ from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
 
 from .directory import NAME
-from .disk import Flusher, Turns
+from .disk import Flusher, Operations, Turns
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
@@ -75,16 +75,22 @@ class PartWorkers:
     Args:
         send: Takes the answers. It is called from any thread.
         signs_of_life: Returns a number that grows while the disk is working.
+        operations: Lists the workers' I/O, so that other threads can watch it.
     """
 
     def __init__(
-        self, directory: str, send: Callable[[ColdAnswer], None], signs_of_life: Callable[[], int]
+        self,
+        directory: str,
+        send: Callable[[ColdAnswer], None],
+        signs_of_life: Callable[[], int],
+        operations: Operations,
     ) -> None:
+        self.operations = operations
         self._signs_of_life = signs_of_life
         self.directory = directory
         self.send = send
         self.faults = Faults(self._delay)
-        self.flusher = Flusher()
+        self.flusher = Flusher(operations)
         self.turns = Turns()
         self.idle = _idle_channels()
         self._in_order = ThreadPoolExecutor(1, "parts")
@@ -123,11 +129,6 @@ class PartWorkers:
         """The number of transfers that are not waiting for the disk."""
         return sum(transfer.step is _Step.AT_NETWORK for transfer in self._running())
 
-    @property
-    def operations(self) -> list[object]:
-        """Identifies each read, write or flush that is at the disk; None stands for none."""
-        return [self.flusher.flushing, *(transfer.operation for transfer in self._transfers)]
-
     def take_idle(self, name: bytes) -> Channel:
         """Return the idle channel of this name; `NotOpened` if it has been closed."""
         for transfer in self._transfers:
@@ -162,23 +163,28 @@ class PartWorkers:
             self.flusher.check()
 
     def _change_directory(self, command: ColdPartCommand) -> None:
-        data = b""
         try:
-            self.faults.before_io(writes=False)
-            match command:
-                case ColdRemoveParts():
-                    for name in command.names.split():
-                        self._unlink(name)
-                case ColdSyncParts():
-                    self._sync(command.names.split())
-                case ColdListParts():
-                    data = self._list()
-                case ColdCheckParts():
-                    data = bytes(map(self._is_missing, cbor2.loads(command.parts)))
+            with self.operations.running():
+                data = self._carry_out_in_directory(command)
         except OSError as error:
             self.send(ColdFailed(command.request_id, from_oserror(error), 0.0))
         else:
             self.send(ColdPartDone(command.request_id, data))
+
+    def _carry_out_in_directory(self, command: ColdPartCommand) -> bytes:
+        """Carry out a command that moves no data, and return the data of its answer."""
+        self.faults.before_io(writes=False)
+        match command:
+            case ColdRemoveParts():
+                for name in command.names.split():
+                    self._unlink(name)
+            case ColdSyncParts():
+                self._sync(command.names.split())
+            case ColdListParts():
+                return self._list()
+            case ColdCheckParts():
+                return bytes(map(self._is_missing, cbor2.loads(command.parts)))
+        return b""
 
     def _create(self, command: ColdMovePart) -> None:
         self.faults.before_io(writes=True)
@@ -292,7 +298,6 @@ class _Transfer:
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
         self._is_answered = self._is_interrupted = False
         self.step = _Step.AT_NETWORK
-        self.operation: object = None  # identifies its read or write, while that is at the disk
         self._waited_s = 0.0
         self._idle = workers.idle
         self.secret = b""  # of its ticket, once the channel is open
@@ -507,14 +512,17 @@ class _Transfer:
     def _in_step(self, step: _Step) -> Iterator[None]:
         self._enter(step)
         try:
-            yield
+            if step is _Step.AT_DISK:
+                with self._workers.operations.running(is_bulk=True):
+                    yield
+            else:
+                yield
         finally:
             self._enter(_Step.AT_NETWORK)
 
     def _enter(self, step: _Step) -> None:
         with self._lock:
             self.step = step
-        self.operation = object() if step is _Step.AT_DISK else None
         self._waited_s = 0.0
 
 

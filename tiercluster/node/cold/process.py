@@ -4,7 +4,7 @@ Commands run one at a time, in order. An I/O error becomes an answer and never e
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
 the queued commands. Commands about parts are passed on to threads (`parts.py`); the connections for
 their transfers arrive on a third socket. The ledger has a thread too, so no read waits for a sync.
-Another thread reports that the disk is alive (`activity.py`).
+Other threads report that the disk is alive (`activity.py`), and time it (`timing.py`).
 """
 
 from __future__ import annotations
@@ -46,21 +46,25 @@ from tiercluster.node.common.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdSpace,
+    ColdSpeedTest,
+    ColdSpeedTested,
     ColdStarted,
     ColdStop,
     ColdTrim,
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .activity import ActivityReporter, Work
 from .cold_store import ColdStore
+from .disk import Operations
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers
 from .space import SpaceGauge
+from .timing import DelayReporter, run_speed_test
 
 CHECK_S = 0.5  # between two checks of the directory
 NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
@@ -85,13 +89,16 @@ class ColdWorker:
         self._parts: PartWorkers | None = None  # from the first command about a part on
         self._ledger_thread = ThreadPoolExecutor(1, "ledger")
         self._ledger_work: Future[ColdAnswer] | None = None
+        self._speed_test_thread = ThreadPoolExecutor(1, "speed test")
+        self._speed_test: Future[ColdAnswer] | None = None
         self._sending = threading.Lock()
         self._socket = commands
         self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
         self._fault_frames = ColdFrameReader(faults)
         self._faults = Faults(self._delay)
-        self._store = ColdStore(directory, self._faults, data, node)
+        self._operations = Operations()
+        self._store = ColdStore(directory, self._faults, data, node, self._operations)
         self._gauge = SpaceGauge(directory, lambda size: self._send_unless_gone(ColdSpace(size)))
         self._packer = Packer()
         self._gone: Failure | None = None
@@ -101,6 +108,7 @@ class ColdWorker:
         self._reporter = ActivityReporter(
             directory, self._work, lambda: self._faults.stall_s, self._send_unless_gone
         )
+        self._delays = DelayReporter(directory, self._operations, self._send_unless_gone)
 
     def run(self) -> None:
         """Run until ColdStop, or until the node is gone, which drops the queued commands.
@@ -139,10 +147,9 @@ class ColdWorker:
         return True
 
     def _work(self) -> Work:
-        parts = self._parts
-        operations = {self._store.flusher.flushing, *(parts.operations if parts else ())}
-        at_network = parts.at_network if parts else 0
-        return Work(len(self._unanswered), at_network, frozenset(operations - {None}))
+        bulk = [operation for operation in self._operations.under_way() if operation.is_bulk]
+        at_network = self._parts.at_network if self._parts else 0
+        return Work(len(self._unanswered), at_network, frozenset(bulk))
 
     def _wait(self, source: socket, timeout_s: float) -> bool:
         """Whether this socket is readable, or becomes so in time; EOFError if the node is gone."""
@@ -207,6 +214,8 @@ class ColdWorker:
                 self._finish(request_id, self._gone or self._store.probe_in_use(), started)
             case ColdProbe(request_id, _, commits):
                 self._probe(request_id, range(*commits), started)
+            case ColdSpeedTest(request_id):
+                self._start_speed_test(request_id, started)
             case ColdOpen():
                 self._open(command, started)
             case ColdClose():
@@ -260,8 +269,25 @@ class ColdWorker:
         self._ledger_work = self._ledger_thread.submit(answer, self._part_workers().faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
-    def _await_ledger(self) -> None:
-        while self._ledger_work and not wait([self._ledger_work], NAP_S).done:
+    def _start_speed_test(self, request_id: int, started: float) -> None:
+        """Run a speed test on a thread of its own, so that no other command waits for it."""
+        if failure := self._gone or self._store.check_open():
+            self._finish(request_id, failure, started)
+            return
+
+        def answer(faults: Faults) -> ColdAnswer:
+            try:
+                writing, reading = run_speed_test(self._directory, faults)
+            except OSError as error:
+                return ColdFailed(request_id, from_oserror(error), monotonic() - started)
+            return ColdSpeedTested(request_id, writing, reading)
+
+        self._speed_test = self._speed_test_thread.submit(answer, self._part_workers().faults)
+        self._speed_test.add_done_callback(lambda done: self._send_unless_gone(done.result()))
+
+    def _await(self, work: Future[ColdAnswer] | None) -> None:
+        """Wait for another thread's work, while still accepting the end of an injected fault."""
+        while work and not wait([work], NAP_S).done:
             self._receive_faults()
 
     def _send_unless_gone(self, answer: ColdAnswer) -> None:
@@ -271,7 +297,10 @@ class ColdWorker:
     def _part_workers(self) -> PartWorkers:
         if self._parts is None:
             self._parts = PartWorkers(
-                self._directory, self._send_unless_gone, lambda: self._reporter.reports
+                self._directory,
+                send=self._send_unless_gone,
+                signs_of_life=lambda: self._reporter.reports,
+                operations=self._operations,
             )
             self._parts.faults.follow(self._faults)
         return self._parts
@@ -302,7 +331,7 @@ class ColdWorker:
         self._send(ColdBlocks(command.request_id, excerpts, took_s, damaged))
 
     def _probe(self, request_id: int, commits: range, started: float) -> None:
-        self._await_ledger()
+        self._await(self._ledger_work)
         store = self._store
         failure = store.probe(commits)
         self._next_check = 0.0
@@ -314,7 +343,7 @@ class ColdWorker:
             self._send(ColdDone(request_id, store.probed_s, not store.size_bytes, store.has_ledger))
 
     def _open(self, command: ColdOpen, started: float) -> None:
-        self._await_ledger()
+        self._await(self._ledger_work)
         if not command.wipe and (self._store.marker_bytes or self._store.has_ledger):
             self._send(ColdOpening(self._store.marker_bytes))
         opened = self._store.open(wipe=command.wipe, process=command.process)
@@ -329,7 +358,8 @@ class ColdWorker:
         self._send(ColdOpened(command.request_id, opened.marker, opened.index, *log, ledger))
 
     def _close(self, command: ColdClose, started: float) -> None:
-        self._await_ledger()
+        self._await(self._ledger_work)
+        self._await(self._speed_test)  # it has a file open, and the disk may be unmounted next
         store = self._store
         had_bytes = self._store.size_bytes
         failure = store.close(command.marker, command.index)

@@ -2,8 +2,8 @@
 
 The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
 Only the node knows which entries are still valid. The *parts* of large values are files beside the
-blocks, and so is the *ledger* of persistent entries. Commands about those two are answered in any
-order; all others in the order in which they came.
+blocks, and so is the *ledger* of persistent entries. Commands about those two, and speed tests,
+are answered in any order; all others in the order in which they came.
 """
 
 from __future__ import annotations
@@ -93,6 +93,11 @@ class ColdProbe(_Numbered):
 
     is_routine: bool = False
     commits: tuple[int, int] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class ColdSpeedTest(_Numbered):
+    """Write, sync and read back 1 MiB in an open store; answered by ColdSpeedTested."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +268,7 @@ ColdCommand = (
     | ColdTrim
     | ColdRead
     | ColdProbe
+    | ColdSpeedTest
     | ColdOpen
     | ColdClose
     | ColdFault
@@ -377,6 +383,35 @@ class ColdActivity:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskTiming:
+    """How long the cold process has waited for its disk, and how much the disk did meanwhile.
+
+    Attributes:
+        operations: The number of reads and writes, by all programs if the system tells that.
+        moved_bytes: The bytes read and written, likewise.
+    """
+
+    waited_s: float
+    operations: int
+    moved_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ColdDelayed:
+    """An unasked report that the disk has kept real work waiting during the last second."""
+
+    timing: DiskTiming
+
+
+@dataclass(frozen=True, slots=True)
+class ColdSpeedTested(_Numbered):
+    """The answer to a `ColdSpeedTest` in which no disk error occurred."""
+
+    writing: DiskTiming
+    reading: DiskTiming
+
+
+@dataclass(frozen=True, slots=True)
 class ColdPartDone(_Numbered):
     """The answer to a command about a large value's parts, if no disk error occurred.
 
@@ -430,6 +465,8 @@ ColdAnswer = (
     | ColdOpening
     | ColdSpace
     | ColdActivity
+    | ColdDelayed
+    | ColdSpeedTested
     | ColdOpened
     | ColdFailed
     | ColdDied

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Status
+from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Slowness, Status
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.security import NodeKeys
 from tiercluster.tiermap import LastCopies, Loss, TierMap
-from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
+from tiercluster.tiermap.types import Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
-from .latency import IDLE, Pace
 
 # --- shard -> control ---------------------------------------------------------------------------
 
@@ -133,16 +132,6 @@ class ClusterHeard:
 
     info: ClusterInfo
     member: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class PeerLatency:
-    """The read and write latency of a peer's tier, as measured by the peer."""
-
-    node: str
-    incarnation: str
-    tier: Tier
-    paces: tuple[Pace, Pace]
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +270,24 @@ class TierStats:
     misses: int
     note: str = ""  # read-only, shrunk
     errors: int = 0  # recent I/O errors and corrupt reads
+    waiting_share: float | None = None  # of the last few seconds; only a disk keeps work waiting
+
+
+@dataclass(frozen=True, slots=True)
+class SlowDiskReport:
+    """The finding that this node's disk is in service, and has been slow for a while.
+
+    `failover/disk_speed.py` defines slowness.
+
+    Attributes:
+        stays_because: Why the disk stays in service; None if it should be taken out.
+        slowness: The result of its latest speed test, if speed tests have confirmed the finding.
+        peers_slowness: The median result of its peers, if enough of them have reported theirs.
+    """
+
+    stays_because: str | None
+    slowness: Slowness | None = None
+    peers_slowness: Slowness | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,8 +297,8 @@ class ShardStats:
     tiers: tuple[TierStats, ...]  # in the order of TIERS
     counters: tuple[tuple[str, int], ...]
     breakers: tuple[str, ...]  # closed, open, half_open in the order of TIERS
-    paces: tuple[tuple[Pace, Pace], ...] = (IDLE,) * len(TIERS)  # reads, writes
     usage: NodeUsage | None = None
+    slow_disk: SlowDiskReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +334,6 @@ ShardReport = (
     | SplitBrainLost
     | SplitBrainDetected
     | ClusterHeard
-    | PeerLatency
     | ShardTurn
     | AdminRequested
     | DrainDone
@@ -344,7 +350,7 @@ ShardReport = (
 def may_wait(report: ShardReport) -> bool:
     """Whether the report is routine, and need not wake the control worker."""
     match report:
-        case PeerLatency() | ShardStats() | PingReceived(leaving=False) | ShardTurn(is_news=False):
+        case ShardStats() | PingReceived(leaving=False) | ShardTurn(is_news=False):
             return True
         case _:
             return False

@@ -17,7 +17,6 @@ Each question is answered by one module, which returns the `Proposal`s that it w
     autopilot           does this node become one of three voters?
     rebalance           may keys move to their next owners?
     tier_failover       which of this node's tiers go out, and which come back (`prober`)?
-    slow_tiers          is one of this node's tiers much slower than those of its peers?
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ from tiercluster.node.common.messages import (
     ColdReady,
     ConsensusReport,
     DrainDone,
-    PeerLatency,
     PingReceived,
     Probed,
     ProbeDenied,
@@ -46,14 +44,14 @@ from tiercluster.node.common.messages import (
     ShardStats,
     ShardStopped,
     ShardTurn,
+    SlowDiskReport,
     StoreClosed,
     TierTripped,
     UseMap,
     Withhold,
 )
 from tiercluster.node.common.proposals import Proposal, Proposer, facts_of
-from tiercluster.node.failover.slow_tiers import SlowTiers
-from tiercluster.node.failover.tier_failover import TierFailover
+from tiercluster.node.failover.tier_failover import TierFailover, evidence_of_slowness
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
@@ -144,7 +142,6 @@ class Coordinator:
         # The shard's last periodic report.
         self._turn = ShardTurn(now, frozenset())
         self._tiers = TierFailover(settings.id, settings.recovery)
-        self._slow = SlowTiers(settings)
         self._detector = FailureDetector(settings.detector, settings.id)
         self._replicas = ReplicaHealth(settings.id)
         self._placement = DiskPlacement()
@@ -245,9 +242,6 @@ class Coordinator:
             if not self._quorum.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
             return self._take_actions()
-        if isinstance(event, PeerLatency):
-            self._slow.peer_measured(event, now)
-            return self._take_actions()
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(_log_line(event))
         match event:
@@ -271,8 +265,7 @@ class Coordinator:
             case RecoveryAttempted():
                 self.counters[f"{event.strategy}_{'done' if event.ok else 'not_done'}"] += 1
             case Probed():
-                too_slow = self._slow.too_slow(event.tier, event.took_s)
-                self._tiers.probed(event, now, self._jitter(), too_slow)
+                self._tiers.probed(event, now, self._jitter())
                 self._answer(self._admin.probed(event))
             case ProbeDenied():
                 self._tiers.denied(event, now)
@@ -289,9 +282,9 @@ class Coordinator:
                 self._lifecycle.arrears = event
             case ShardStats():
                 self._log_dropped(event)
+                self._log_slow_disk(event)
                 self._stats = event
                 self._tiers.stats(event, now)
-                self._slow.measured(event.paces, self._lifecycle.incarnation, now)
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
@@ -338,8 +331,6 @@ class Coordinator:
         for decision in self._proposer.applied(state, now):
             self._tiers.decided(decision.command, decision.outcome)
             self._losses.decided(decision.command, now)
-            if ejected := self._slow.decided(decision.command, decision.outcome):
-                self._tiers.ejected(*ejected, now)
             self._log(
                 "info",
                 "decided",
@@ -387,6 +378,25 @@ class Coordinator:
         for name, count in stats.counters:
             if name in REMEDIES and count.bit_length() > before.get(name, 0).bit_length():
                 self._log("warning", name, entries=count, remedy=REMEDIES[name])
+
+    @property
+    def _slow_disk(self) -> SlowDiskReport | None:
+        return self._stats.slow_disk if self._stats else None
+
+    def _log_slow_disk(self, stats: ShardStats) -> None:
+        """Warn the operator when the disk turns out to be slow, and when its fate changes."""
+        report = stats.slow_disk
+        before = self._slow_disk
+        if report is None or (before is not None and before.stays_because == report.stays_because):
+            return
+        self._log(
+            "warning",
+            "tier_slow",
+            tier=Tier.COLD,
+            goes=report.stays_because is None,
+            stays_because=report.stays_because or "",
+            evidence=dict(evidence_of_slowness(report)),
+        )
 
     def _log_last_copies(self) -> None:
         """Warn the operator if this node is told to stop while it has the only copies of values.
@@ -504,7 +514,6 @@ class Coordinator:
         jitter = self._jitter()
         map_ = self._state.map
         takes_part = self._lifecycle.takes_part
-        self._find_slow(now)
         me = map_.member(self._settings.id) if takes_part else None
         self._tiers.use_member(me, now, jitter)
         probes, proposals = self._tiers.tick(now, jitter)
@@ -512,9 +521,7 @@ class Coordinator:
         proposals += losses
         if takes_part:
             proposals += self._tiers.ledger_proposals(self._turn, map_)
-            proposals += [
-                d for d in self._slow.proposals(map_) if not self._tiers.is_avoided(d.subject)
-            ]
+            proposals += self._tiers.slow_disk_proposals(self._slow_disk)
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
         is_caught_up = self._quorum.is_caught_up
@@ -663,23 +670,6 @@ class Coordinator:
         if leader_status != self._sent_report:
             self._sent_report = leader_status
             self._actions.append(TellShard(leader_status))
-
-    def _find_slow(self, now: float) -> None:
-        """Find this node's tiers that are much slower than their peers, and log new findings.
-
-        `SlowTiers.proposals` relies on the result to take a tier out of service.
-        """
-        for slow, refusal in self._slow.tick(self._state.map, now):
-            self._log(
-                "warning",
-                "tier_slow",
-                tier=slow.tier,
-                goes=not refusal,
-                stays_because=refusal,
-                evidence=dict(slow.evidence),
-            )
-        self.counters["slow_tiers"] = self._slow.found
-        self.counters["slow_tiers_kept"] = self._slow.refused
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
         """Send the wanted commands that are due, and log each one the first time."""

@@ -18,13 +18,12 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.rates import RecentRate
 
+from .disk_speed import SLOWEST_BYTES_PER_S, SLOWEST_OPERATIONS_PER_S
+
 HUNG_S = 5.0
 LONGEST_S = 30.0
 LAST_COPY_FACTOR = 4  # lengthens both of those for a disk that no other can stand in for
 
-# A disk that gets through this much is busy, and not slow.
-SLOWEST_BYTES_PER_S = 16 * 2**20
-SLOWEST_READS_PER_S = 50
 IDLE_BYTES_PER_S = 2**17  # a spinning disk moves more than this even in its smallest writes
 WINDOW_S = 2.0  # over which the rates are averaged
 SATURATED_SHARE = 0.75  # of the time, in which work waits for the disk
@@ -100,7 +99,7 @@ class DiskActivity:
 
     def is_loaded(self, now: float) -> bool:
         """Return whether the disk does so much work, for any program, that delays are expected."""
-        reading = self._reads.at(now) / SLOWEST_READS_PER_S
+        reading = self._reads.at(now) / SLOWEST_OPERATIONS_PER_S
         return reading + self._bytes.at(now) / SLOWEST_BYTES_PER_S >= 1
 
     def is_idle(self, now: float) -> bool:

@@ -14,11 +14,13 @@ from tiercluster.node.common.messages import (
     ProbeDenied,
     ShardStats,
     ShardTurn,
+    SlowDiskReport,
     TierTripped,
 )
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import (
+    SLOW,
     TIERS,
     AdminState,
     Command,
@@ -104,14 +106,6 @@ class TierFailover:
         """Whether the shard has stopped using the tier, and the map shows no recovery yet."""
         return tier in self._trips
 
-    def is_avoided(self, ref: str) -> bool:
-        """Return whether the shard has stopped using the tier with a name such as ``n1/cold``.
-
-        The coordinator uses this so that a tier that has already failed is not also proposed as
-        slow.
-        """
-        return any(str(TierRef(self._node, tier)) == ref for tier in self._trips)
-
     @property
     def is_well(self) -> bool:
         """Whether all tiers are healthy and nothing is to be done until the next event."""
@@ -131,9 +125,11 @@ class TierFailover:
             now: Monotonic seconds.
             jitter: A random number from 0 to 1, which spreads the probes.
         """
-        self._member = member
+        before, self._member = self._member, member
         if member is None:
             return
+        if before is not None and _was_taken_out_as_slow(before, member):
+            self._note_slow_disk(member.tier(Tier.COLD), now)
         for record in member.tiers:
             trip = self._trips.get(record.tier)
             if trip is not None:
@@ -143,6 +139,14 @@ class TierFailover:
             self.prober.use_record(record, self.is_tripped(record.tier), now, jitter)
             if record.admin is not AdminState.DRAINING:
                 self._drained.pop(record.tier, None)
+
+    def _note_slow_disk(self, record: TierRecord, now: float) -> None:
+        """Record that the disk has worked until now, so that it keeps its entries when it returns.
+
+        The shard uses a slow disk until the map says DOWN, so no `TierTripped` reports this.
+        """
+        if not self.is_tripped(Tier.COLD):
+            self._trip(Tier.COLD, TripReport("slow", record.evidence, keeps_data=True), now)
 
     def tripped(self, report: TierTripped, now: float) -> None:
         """Begin the failover of a tier whose breaker has opened.
@@ -188,26 +192,18 @@ class TierFailover:
     def _is_up(self, tier: Tier) -> bool:
         return self._member is not None and self._member.tier(tier).health is Health.UP
 
-    def ejected(self, tier: Tier, facts: Evidence, now: float) -> None:
-        """Record that the map has taken a tier out of service for being slow.
-
-        The tier worked until then, so it may keep its entries when it returns.
-        """
-        self._trip(tier, TripReport("slow", facts, keeps_data=True), now)
-
-    def probed(self, report: Probed, now: float, jitter: float, too_slow: str = "") -> None:
+    def probed(self, report: Probed, now: float, jitter: float) -> None:
         """Pass a probe's result to the prober, and note if the tier has lost its entries.
 
         Args:
             report: The result.
             now: Monotonic seconds.
             jitter: A random number from 0 to 1, which spreads the probes.
-            too_slow: Why a successful probe counts as failed; otherwise empty.
         """
         if report.is_emptied and (trip := self._trips.get(report.tier)):
             trip.report = replace(trip.report, keeps_data=False)
         failure = report.failure
-        text = too_slow if failure is None else brief(f"{failure.kind}: {failure.detail}", 200)
+        text = "" if failure is None else brief(f"{failure.kind}: {failure.detail}", 200)
         self.prober.probed(report.tier, text, now, jitter)
 
     def denied(self, report: ProbeDenied, now: float) -> None:
@@ -329,6 +325,16 @@ class TierFailover:
         is_first = turn.has_ledger and not tier_map.has_ledgers
         return [Proposal("ledger", 0, UseLedgers(id="", by=node))] if is_first else []
 
+    def slow_disk_proposals(self, report: SlowDiskReport | None) -> list[Proposal]:
+        """Propose `TierFailed` for this node's disk, if the shard has found it too slow to keep."""
+        if report is None or report.stays_because is not None:
+            return []
+        if self.is_tripped(Tier.COLD) or self._member is None or not self._is_up(Tier.COLD):
+            return []
+        reason = f"{SLOW}for several seconds, it was much slower than the disks of other nodes"
+        record = self._member.tier(Tier.COLD)
+        return [self._failure_proposal(record, reason, evidence_of_slowness(report))]
+
     def _drain_proposals(self, member: Member) -> list[Proposal]:
         """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""
         return [
@@ -356,6 +362,24 @@ class TierFailover:
                 del self._attempts[tier]
                 ended.append(FailoverEnded(attempt.ref, verdict, now - attempt.started))
         return ended
+
+
+def evidence_of_slowness(report: SlowDiskReport) -> Evidence:
+    """Return the results of the speed tests in a report, for an event or a log line."""
+    figures = {}
+    if report.slowness is not None:
+        figures["write_slowness"] = round(report.slowness.writing, 2)
+        figures["read_slowness"] = round(report.slowness.reading, 2)
+    if report.peers_slowness is not None:
+        figures["peers_write_slowness"] = round(report.peers_slowness.writing, 2)
+        figures["peers_read_slowness"] = round(report.peers_slowness.reading, 2)
+    return evidence(**figures)
+
+
+def _was_taken_out_as_slow(before: Member, after: Member) -> bool:
+    """Return whether a member's disk was taken out for being slow between these two records."""
+    was_up = before.tier(Tier.COLD).health is Health.UP
+    return was_up and after.tier(Tier.COLD).is_slow and before.incarnation == after.incarnation
 
 
 def _with_one_recovery(proposals: list[Proposal]) -> list[Proposal]:

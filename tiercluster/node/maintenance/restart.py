@@ -59,7 +59,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ArrearsFound, ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
+from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver

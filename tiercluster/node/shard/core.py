@@ -20,7 +20,6 @@ from tiercluster.cluster.protocol.messages import (
     Fields,
     Kind,
     MovePart,
-    Paced,
     Ping,
     Pong,
     Refusal,
@@ -237,7 +236,6 @@ class ShardCore:
             self._count_caps()
             stats = self.reports.counted(self.engine.stats(now))
             self._outbox.append(ToControl(replace(stats, usage=self.engine.usage(now))))
-            self._heartbeats.send_latencies(stats)
         if self._replies.deferred and now >= self._next_notice:
             self._next_notice = now + RECEIVING_S
             if now < self._lease.held_until and self.engine.is_worth_waiting_for(now):
@@ -320,8 +318,6 @@ class ShardCore:
             case ClusterInfo() as theirs:
                 self._heartbeats.info_received(theirs)
                 self._replies.send(origin, Status.OK, self._heartbeats.info(now), b"", now)
-            case Paced() as paced:
-                self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 
     def _pass_to_control(self, origin: Origin, request: Request, now: float) -> None:
         request_id = self._pending_admin.begin(origin, now)

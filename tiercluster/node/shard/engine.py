@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaVersions,
     Request,
     RowsEvicted,
+    SlownessQuery,
     StartBackfill,
     Status,
     TopKeysQuery,
@@ -40,10 +41,9 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
-from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdFault
+from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdDelayed, ColdFault
 from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox
 from tiercluster.node.common.jobs import Counters, Schedule, Turn, Work
-from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -89,6 +89,7 @@ from tiercluster.node.store.reclaim import Reclaimer
 from tiercluster.node.store.scrub import DeepScrub, LightScrub
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.slot_sizes import bytes_in_slots
+from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
@@ -115,7 +116,7 @@ class ShardEngine:
         self._recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
         deadline_s = settings.cold.deadline_s
-        self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox, settings.slowness)
+        self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox)
         self.peers = PeerRequests(settings.id, deadline_s, outbox)
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
@@ -280,6 +281,7 @@ class ShardEngine:
         """Build what watches the tiers, limits their use, and takes them out of service."""
         queue = self.cold_queue
         lane = self.background.lane
+        self._slow_disk = SlowDisk(view, queue, self.peers, self._settings.slowness)
         self.probes = Probes(
             store,
             queue,
@@ -287,6 +289,7 @@ class ShardEngine:
             self._settings,
             self.outbox,
             self.ledger_writer,
+            self._slow_disk,
             before_probe=self.startup.before_probe,
             found_empty=self.startup.found_empty,
         )
@@ -439,6 +442,8 @@ class ShardEngine:
                 return self.reconciler.handle(args, now)
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(args, request.body, request.sender, origin, now)
+            case SlownessQuery():
+                return Status.OK, self._slow_disk.answer_peer(now), b""
             case Reclaim():
                 return Status.OK, self._reclaimer.poll(args.cursor, now), b""
             case UsageQuery() | TopKeysQuery():
@@ -466,6 +471,9 @@ class ShardEngine:
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
         """Take an answer of the cold process, and continue the work that waited for the disk."""
+        if isinstance(answer, ColdDelayed):
+            self._slow_disk.record(answer.timing, now)
+            return
         may_free_room = self._second_chance.is_reading or not isinstance(answer, ColdBlocks)
         self.cold_queue.receive(answer, now)
         if may_free_room or self.tiering.held_writers:
@@ -511,6 +519,7 @@ class ShardEngine:
             Turn(self.cold_queue, Work.WAIT, is_brief=True),
             Turn(self._lookup, is_brief=True),  # after the queue, which may have ended its reads
             Turn(self._routine, is_paused=self._would_probes_fail),
+            Turn(self._slow_disk, is_paused=self._would_probes_fail),
             # The store notes which slots lack entries after those changes. All below rely on that.
             Turn(self.store, is_brief=True),
             Turn(self.startup),
@@ -569,8 +578,7 @@ class ShardEngine:
             tiers=tuple(self._tier_stats(place, now) for place in (HOT, WARM, COLD)),
             counters=(*self.counters(), *self._repair_counters(now), *self._disk.counters(now)),
             breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
-            # Hot and warm answer within the request, as fast as the process runs.
-            paces=(IDLE, IDLE, self.cold_queue.paces(now)),
+            slow_disk=self._slow_disk.report(now),
         )
 
     def usage(self, now: float) -> NodeUsage:
@@ -607,6 +615,7 @@ class ShardEngine:
             misses=sum(hits[place + 1 :]) + self.verbs.misses,
             note=self._recovery.note(place),
             errors=self.tier_health.tiers[place].recent_errors(now),
+            waiting_share=self._slow_disk.waiting_share(now) if place == COLD else None,
         )
 
     @property

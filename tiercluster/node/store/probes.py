@@ -24,6 +24,7 @@ from tiercluster.node.store.entries.block_writer import trim
 from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, NEVER
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.node.store.tiers.warm import WarmTier
@@ -34,6 +35,7 @@ PROBE_VALUE = bytes(range(256)) * 4
 CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
+_STILL_SLOW = Failure(FailureKind.TIMEOUT, "the disk is slow, and has yet to pass a speed test")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
 _WRONG = Failure(FailureKind.CORRUPT, "the probe read back different data")
 
@@ -60,6 +62,7 @@ class Probes:
     _settings: NodeSettings
     _outbox: Outbox
     _ledger_writer: LedgerWriter
+    _slow_disk: SlowDisk
     before_probe: Callable[[], None]
     found_empty: Callable[[bool], bool]
 
@@ -98,7 +101,7 @@ class Probes:
         match outcome:
             case ColdDone(_, took_s, is_empty, has_ledger):
                 is_emptied = self._note_losses(is_empty, has_ledger)
-                failure = _LATE if took_s > self._deadline_s else None
+                failure = self._failure_of_speed(took_s)
                 if failure is None:
                     self._recovery.write_succeeded(COLD)
                 self._end(COLD, probe_id, failure, took_s, now, is_emptied)
@@ -110,6 +113,13 @@ class Probes:
                 self._end(COLD, probe_id, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, probe_id, _BUSY, 0.0, now)
+
+    def _failure_of_speed(self, took_s: float) -> Failure | None:
+        """Return a failure if a disk has answered a probe correctly, but is too slow to return."""
+        if took_s > self._deadline_s:
+            return _LATE
+        is_out = not self._store.tier_health.tiers[COLD].is_readable
+        return _STILL_SLOW if is_out and self._slow_disk.must_stay_out else None
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.

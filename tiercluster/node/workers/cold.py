@@ -27,6 +27,7 @@ from tiercluster.node.common.cold_messages import (
     ColdActivity,
     ColdAnswer,
     ColdCommand,
+    ColdDelayed,
     ColdDied,
     ColdFailed,
     ColdFault,
@@ -130,7 +131,9 @@ class ColdProcess:
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
-                    case ColdStarted() | ColdOpening() | ColdSpace() | ColdActivity() as news:
+                    case (
+                        ColdStarted() | ColdOpening() | ColdSpace() | ColdActivity() | ColdDelayed()
+                    ) as news:
                         answers.append(news)
                     case ColdOpened() as opened:
                         del frame  # the node is about to unpack the index, and needs the memory

@@ -18,7 +18,7 @@ from tiercluster.errors import ProtocolError
 
 
 def test_a_status_comes_back_as_it_was() -> None:
-    tiers = (TierReport("hot"), TierReport("cold", 5, breaker="open", reads_p95_s=0.5))
+    tiers = (TierReport("hot"), TierReport("cold", 5, breaker="open", waiting_share=0.5))
     status = NodeStatus("n1", leader="n2", other_voters="n3", tiers=tiers, counters={"misses": 2})
     assert decode_status(encode_status(status)) == status
 
@@ -40,7 +40,7 @@ def test_missing_fields_of_a_status_never_claim_that_something_works() -> None:
         {"counters": {"misses": 1.5}},
         {"tiers": [7]},
         {"tiers": [{"bytes": b"7"}]},
-        {"tiers": [{"reads_p95_s": math.nan}]},
+        {"tiers": [{"waiting_share": math.nan}]},
     ],
     ids=str,
 )

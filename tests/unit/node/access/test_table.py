@@ -37,7 +37,7 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
 for _name in (
     *("PROPOSE", "FAULT", "PROBE", "TOP_KEYS", "INSPECT", "RETIRE", "DROP_VALUES"),
     *("NOTE_READS", "ROWS_EVICTED", "OFFER_ROWS", "WANT_ROWS", "HAS_FETCHED"),
-    *("PEER_PING", "PEER_PACE", "PEER_CLUSTER", "REPLICATE"),
+    *("PEER_PING", "PEER_SLOWNESS", "PEER_CLUSTER", "REPLICATE"),
     *("REPLICA_GET", "REPLICA_KEYS", "REPLICA_VERSIONS", "BACKFILL"),
 ):
     REQUESTS[_name] = {}

@@ -35,6 +35,7 @@ from tiercluster.cluster.large.tickets import (
 from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
 from tiercluster.node.cold.directory import NAME
+from tiercluster.node.cold.disk import Operations
 from tiercluster.node.cold.parts import PartWorkers
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -80,7 +81,7 @@ class Disk:
         self._answers = SimpleQueue[ColdAnswer]()
         self.signs_of_life: Iterator[int] = count()
         self.workers = PartWorkers(
-            str(directory), self._answers.put, lambda: next(self.signs_of_life)
+            str(directory), self._answers.put, lambda: next(self.signs_of_life), Operations()
         )
         self.port = socket.create_server(("127.0.0.1", 0))
         self.port.settimeout(WAIT_S)

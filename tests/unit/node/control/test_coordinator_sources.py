@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from tiercluster.node.common.latency import IDLE
 
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
-from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.messages import (
     ConsensusReport,
     HandOver,

@@ -81,6 +81,7 @@ class FindingKind(StrEnum):
     OTHER_VERSION = auto()
     TIER_RECOVERING = auto()
     TIER_ERRORS = auto()
+    TIER_SLOW = auto()
     TIER_LIMITED = auto()
     UNSAFE_STOP = auto()
     UNSAFE_RESTART = auto()
@@ -147,6 +148,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
     FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}"),
     FindingKind.TIER_ERRORS: Rule(Level.WARNING, "tier {}", is_awaited=False),
+    FindingKind.TIER_SLOW: Rule(Level.WARNING, "tier {}", is_awaited=False),
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", is_awaited=False),
     FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", is_awaited=False),
     FindingKind.UNSAFE_RESTART: Rule(Level.WARNING, "stop of {}", is_awaited=False),
@@ -760,6 +762,9 @@ class _Cause(NamedTuple):
 
 
 _BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
+_SLOW_DISK = (
+    "check `iostat -x 1` and `dmesg`; the disk may be failing, or a cloud volume may be throttled"
+)
 _DENIED = _Cause("the node may not write to DATA/cold", "`chown` it to the user who runs the node")
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
@@ -773,7 +778,7 @@ _CAUSES = {
     "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
     "timeout": _Cause("its operations time out", _BUSY_DISK),
     "dead": _Cause("its process died", "search the node's log for cold_process_died"),
-    "slow": _Cause("it is much slower than its peers", _BUSY_DISK),
+    "slow": _Cause("it is much slower than its peers", _SLOW_DISK),
 }
 
 
@@ -822,6 +827,9 @@ def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
         )
         advice = "check `dmesg`, and replace the faulty disk or memory"
         yield Finding(FindingKind.TIER_ERRORS, ref, text, advice)
+    if report.is_slow:
+        text = f"{ref} is UP, but its disk is slow: calls keep waiting although it gets little done"
+        yield Finding(FindingKind.TIER_SLOW, ref, text, _SLOW_DISK)
     if report.note == "shrunk":
         size = short_size(report.capacity_bytes)
         text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"

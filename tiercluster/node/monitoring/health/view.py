@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.common.units import short_size, short_time
-from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
@@ -202,14 +201,8 @@ def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ..
             note=figures.note,
             errors=figures.errors,
             latched=tier in latched,
-            reads_p95_s=_p95(reads),
-            writes_p95_s=_p95(writes),
+            waiting_share=figures.waiting_share,
+            is_slow=tier is Tier.COLD and stats.slow_disk is not None,
         )
-        for tier, figures, breaker, (reads, writes) in zip(
-            TIERS, stats.tiers, stats.breakers, stats.paces, strict=True
-        )
+        for tier, figures, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True)
     )
-
-
-def _p95(pace: Pace) -> float | None:
-    return pace.p95_s if pace.operations else None

@@ -21,7 +21,7 @@ from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.monitoring.usage import namespaces_document, summarize
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
-FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s", "writes_p95_s")
+FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "waiting_share", "is_slow")
 MAX_VERSION_CHARS = 18
 MAX_NAMESPACES = 20  # that the page names
 

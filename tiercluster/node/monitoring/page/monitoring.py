@@ -12,11 +12,10 @@ from prometheus_client.registry import Collector
 
 from tiercluster import __version__
 from tiercluster.cluster.protocol.usage import NodeUsage
-from tiercluster.node.failover.slow_tiers import WORK
 from tiercluster.node.monitoring.health.findings import IDLE, FindingKind
 from tiercluster.node.monitoring.health.view import WAITS, BackfillStatus
 from tiercluster.node.monitoring.node_view import NodeView
-from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
+from tiercluster.tiermap import TIERS, NodeState, Tier, TierRef, TierState
 from tiercluster.values.labels import label_of
 
 OWN_ONLY = "own"  # the query of /metrics that leaves out the states of all members and tiers
@@ -150,16 +149,16 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
         for tier, stats in rows:
             counter.add_metric((str(tier),), getattr(stats, name))
         yield counter
-    pace = GaugeMetricFamily(
-        "tiercluster_tier_p95_seconds",
-        "Recent 95th percentile latency of the tier's store operations",
-        labels=("tier", "work"),
+    yield _gauge(
+        "disk_waiting_ratio",
+        "Share of the last few seconds in which the disk has kept work waiting",
+        view.stats.tiers[TIERS.index(Tier.COLD)].waiting_share or 0.0,
     )
-    for tier, paces in zip(TIERS, view.stats.paces, strict=True):
-        for work, measured in zip(WORK, paces, strict=True):
-            if measured.operations:
-                pace.add_metric((str(tier), work), measured.p95_s)
-    yield pace
+    yield _gauge(
+        "disk_slow",
+        "1 while the disk is in service and slow, although it has little to do",
+        view.stats.slow_disk is not None,
+    )
     note = GaugeMetricFamily(
         "tiercluster_tier_remedied",
         "1 while a tier is read-only or shrunk",

@@ -22,27 +22,19 @@ from itertools import islice
 from zlib import crc32
 
 from tiercluster.cluster.protocol.messages import (
-    Ack,
     ClusterInfo,
     Kind,
-    Paced,
     Ping,
     Pong,
-    Refusal,
-    Result,
-    Status,
 )
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.addresses import split
 from tiercluster.node.common.effects import Outbox, ToControl, ToPeer
 from tiercluster.node.common.invariants import require
-from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import (
     ClusterHeard,
-    PeerLatency,
     PingReceived,
-    ShardStats,
     ShardTurn,
     SplitBrainDetected,
     SplitBrainLost,
@@ -51,12 +43,10 @@ from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.settings import DetectorSettings, NodeSettings
 from tiercluster.tiermap import (
-    TIERS,
     AdminState,
     History,
     Member,
     NodeState,
-    Tier,
     TierMap,
     are_strangers,
 )
@@ -72,8 +62,6 @@ MAX_ASKED = 16
 # The most missing members that one heartbeat contacts. If there are more, they take turns.
 MAX_CALLED = 16
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
-# How many members are sent this node's tier latencies for comparison.
-COMPARED = 8
 QUIET_S = 5.0  # without data requests; then the heartbeats slow down
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 FAR_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
@@ -422,18 +410,6 @@ class Heartbeats:
         """Schedule another ping for the next heartbeat, because this one could not be sent."""
         self._renewals.pinged(node, -math.inf)
 
-    def send_latencies(self, stats: ShardStats) -> None:
-        """Send the latencies of this node's tiers to a few other members.
-
-        They need a baseline to detect that a tier of their own is slow (`failover/slow_tiers.py`).
-        """
-        me = self._ownership.incarnation
-        for paced in latency_messages(
-            self._settings.id, me, stats, self._settings.slowness.samples
-        ):
-            for node in self._neighbours[:COMPARED]:
-                self._outbox.append(ToPeer(node, Kind.PEER_PACE, paced, b"", 0))
-
     # --- incoming -------------------------------------------------------------------------------
 
     def answer_ping(self, ping: Ping, now: float) -> Pong:
@@ -585,14 +561,6 @@ class Heartbeats:
         elif is_stranger or (other.voters_since, other.version) > (ours.voters_since, ours.version):
             self._outbox.append(ToControl(ClusterHeard(other, member)))
 
-    def latency_received(self, paced: Paced) -> tuple[Status, Result]:
-        """Forward a peer's latency report to control, unless it is invalid."""
-        try:
-            self._outbox.append(ToControl(latency_report(paced)))
-        except ValueError as error:
-            return Status.BAD_REQUEST, Refusal(str(error))
-        return Status.OK, Ack()
-
 
 def _is_missed(member: Member, tier_map: TierMap) -> bool:
     """Return whether to keep contacting the address of a member that is down or removed.
@@ -705,30 +673,3 @@ class Renewals:
         if not factor or heartbeats == 1:
             return -math.inf
         return self.pinged_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
-
-
-def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
-    """Build a report of each tier's latency, for other members.
-
-    A tier with fewer than ``samples`` operations gets no report, so an idle cluster sends none.
-    """
-    return [
-        Paced(
-            node=node,
-            incarnation=incarnation,
-            tier=str(tier),
-            read_us=int(read.p95_s * 1e6),
-            reads=read.operations,
-            write_us=int(write.p95_s * 1e6),
-            writes=write.operations,
-        )
-        for tier, (read, write) in zip(TIERS, stats.paces, strict=True)
-        if max(read.operations, write.operations) >= samples
-    ]
-
-
-def latency_report(paced: Paced) -> PeerLatency:
-    """Decode a peer's message; ValueError if its tier is invalid."""
-    read = Pace(paced.read_us / 1e6, paced.reads)
-    write = Pace(paced.write_us / 1e6, paced.writes)
-    return PeerLatency(paced.node, paced.incarnation, Tier(paced.tier), (read, write))

@@ -24,12 +24,14 @@ from tiercluster.node.common.cold_messages import (
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdDelayed,
     ColdDied,
     ColdFailed,
     ColdMovePart,
     ColdOpening,
     ColdRead,
     ColdSpace,
+    ColdSpeedTest,
     ColdStarted,
     ColdWrite,
     ColdWritten,
@@ -37,11 +39,9 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
-from tiercluster.node.common.latency import LatencyMeter, Pace
 from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.tiers.entry import COLD
 
 WINDOW = 8  # read messages in flight
@@ -118,15 +118,12 @@ class ColdQueue(Job):
     _tier_health: TierHealth
     _recovery: Recovery
     _outbox: Outbox
-    _slowness: SlownessSettings
 
     def __post_init__(self) -> None:
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}  # the oldest first
         self._request_id = 0  # 0 is that of `Startup`
-        self._meters = [LatencyMeter(self._slowness.pace_window_s) for _ in (_READS, _WRITES)]
-        self._never_slow_s = self._slowness.floor_s / 2
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.sheds = 0
 
@@ -199,8 +196,10 @@ class ColdQueue(Job):
         self._outbox.cold(command(request_id))
         return request_id
 
-    def transfer(self, order: ColdMovePart, finish: Finish, now: float, patience_s: float) -> int:
-        """Like `submit`, for the transfer of a part. It may take long, and needs no ticks."""
+    def transfer(
+        self, order: ColdMovePart | ColdSpeedTest, finish: Finish, now: float, patience_s: float
+    ) -> int:
+        """Like `submit`, for a transfer or a speed test, which may take long and need no ticks."""
 
         def ended(outcome: ColdResult, now: float) -> None:
             self._transfers -= 1
@@ -299,16 +298,6 @@ class ColdQueue(Job):
             ahead.append(self._wanted[0].asked_at)
         return now >= min(ahead, default=now) + self.deadline_s or self.is_silent(now)
 
-    def note_bypass(self, now: float) -> None:
-        """Count a read that goes to a replica, in the comparison with the peers' disks."""
-        self._measure(_READS, self.deadline_s, now)
-
-    def _measure(self, kind: int, took_s: float, now: float) -> None:
-        """Record a latency for the comparison with peers. Load does not make a disk slow."""
-        if took_s > self._never_slow_s and self.disk.is_loaded(now):
-            took_s = self._never_slow_s
-        self._meters[kind].record(took_s, now)
-
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
@@ -325,7 +314,7 @@ class ColdQueue(Job):
                 self._end(request_id, failure, now)
             case ColdActivity():
                 self.disk.note_report(answer, now)
-            case ColdStarted() | ColdOpening() | ColdSpace():
+            case ColdStarted() | ColdOpening() | ColdSpace() | ColdDelayed():
                 pass
             case _:
                 sent = self._in_flight.pop(answer.request_id, None)
@@ -338,8 +327,6 @@ class ColdQueue(Job):
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
             return
         is_write = sent.kind == _WRITES
-        # A large value must not make this disk look slower than those of the peers.
-        self._measure(sent.kind, answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, answer.damaged, now, operation)
@@ -380,8 +367,6 @@ class ColdQueue(Job):
         is_out = not tier.is_readable
         if is_out:
             self.disk.forget()
-            for meter in self._meters:  # latencies from before an outage are obsolete
-                meter.forget()
         if self._tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
             for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
@@ -432,11 +417,6 @@ class ColdQueue(Job):
         for wanted in sent:
             if wanted.patience_s <= silent_s:
                 wanted.finish(GIVEN_UP, now)
-
-    def paces(self, now: float) -> tuple[Pace, Pace]:
-        """How long reads and writes took in the store, without their wait in the queue."""
-        read, write = self._meters
-        return read.pace(now), write.pace(now)
 
 
 def _deliver(batch: list[_Wanted], answer: ColdResult, now: float) -> None:

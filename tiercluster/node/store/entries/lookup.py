@@ -170,7 +170,6 @@ class Lookup(Job):
         self._reads.start(Reading([*below], query.fetched, self._next_wait(query), *limits), now)
 
     def _bypass_disk(self, query: Query, keys: Keys, now: float) -> None:
-        self._queue.note_bypass(now)
         resume = self._next_wait(query)
         if not self._replicas.get(keys, query, resume, now):
             resume(now)

@@ -37,7 +37,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
+from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
 from tiercluster.node.store.entries.block_reads import PORTION

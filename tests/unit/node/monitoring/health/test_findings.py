@@ -113,6 +113,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
     (view(says={"tiers": (TierReport("cold", errors=3),)}), "tier_errors n2/cold", False),
     (view(says={"tiers": (TierReport("cold", errors=2),)}), "", False),
+    (view(says={"tiers": (TierReport("cold", is_slow=True),)}), "tier_slow n2/cold", False),
     (view(cold(admin=AdminState.DRAINING)), "draining n2/cold", True),
     (view(cold(admin=AdminState.OUT), {"tiers": TRIPPED}), "tier_drained n2/cold", False),
     (view(all_tiers(admin=AdminState.DRAINING)), "draining n2", True),
@@ -219,7 +220,7 @@ def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> Non
     [
         ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
         ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
-        ({"reason": "slow: p95 of reads 100.0 ms"}, "much slower than its peers"),
+        ({"reason": "slow: for several seconds"}, "much slower than its peers"),
         ({"reason": "a deadline was missed"}, "a deadline was missed"),
     ],
 )

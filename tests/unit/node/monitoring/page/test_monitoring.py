@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.node.core_world import CoreWorld
-from tiercluster.node.common.latency import IDLE, Pace
-from tiercluster.node.common.messages import PingReceived, ShardStats, TierStats
+from tiercluster.node.common.messages import PingReceived, ShardStats, SlowDiskReport, TierStats
 from tiercluster.node.monitoring.page.life import HUNG_S, Life
 from tiercluster.node.monitoring.page.monitoring import readiness
 from tiercluster.tiermap.raft import RaftCounters
@@ -22,12 +21,15 @@ def scraped() -> Monitored:
     return Monitored()
 
 
-def test_the_pace_of_a_tier_is_shown_where_it_was_measured(scraped: Monitored) -> None:
-    paces = (IDLE, IDLE, (Pace(0.0125, 40), Pace()))
-    scraped.tell(ShardStats((TierStats(1, 2, 3, 4, 5),) * 3, (), ("closed",) * 3, paces))
-    assert scraped.metric('tier_p95_seconds{tier="cold",work="reads"}') == 0.0125
-    assert scraped.metric('tier_p95_seconds{tier="cold",work="writes"}') is None
-    assert scraped.metric('tier_p95_seconds{tier="hot",work="reads"}') is None
+def test_a_slow_disk_is_shown_with_the_time_that_work_waits(scraped: Monitored) -> None:
+    in_memory = TierStats(1, 2, 3, 4, 5)
+    tiers = (in_memory, in_memory, TierStats(1, 2, 3, 4, 5, waiting_share=0.75))
+    scraped.tell(ShardStats(tiers, (), ("closed",) * 3))
+    assert scraped.metric("disk_waiting_ratio") == 0.75
+    assert scraped.metric("disk_slow") == 0
+
+    scraped.tell(ShardStats(tiers, (), ("closed",) * 3, slow_disk=SlowDiskReport("it is alone")))
+    assert scraped.metric("disk_slow") == 1
 
 
 def test_the_counters_of_the_shard_and_the_control_worker_are_shown(scraped: Monitored) -> None:

@@ -19,10 +19,9 @@ from tiercluster.node.common.cold_messages import (
     ColdWrite,
 )
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
-from tiercluster.node.settings import MiB, SlownessSettings
+from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
@@ -240,22 +239,8 @@ def test_the_death_of_the_cold_process_ends_all_waiting_reads() -> None:
     assert tripped.kind is FailureKind.DEAD
 
 
-def test_the_latency_of_the_store_is_measured_and_forgotten_while_it_is_out() -> None:
-    world = only(Tier.COLD)
-    for number in range(20):
-        world.store(number, b"v")
-        assert world.get(number) == b"v"
-    _, _, (reads, writes) = world.shard.stats(world.now).paces
-    assert (reads.operations, writes.operations) == (20, 20)
-    assert 0.001 <= reads.p95_s <= 0.00125
-    world.fail(Tier.COLD)
-    world.tick()
-    world.recover(Tier.COLD, keep=True)
-    assert world.shard.stats(world.now).paces[2] == IDLE
-
-
-@pytest.mark.parametrize(("bytes_per_s", "is_slow"), [(0.0, True), (125e6, False)])
-def test_a_disk_under_load_is_saturated_and_not_slow(bytes_per_s: float, is_slow: bool) -> None:
+@pytest.mark.parametrize(("bytes_per_s", "is_saturated"), [(0.0, False), (125e6, True)])
+def test_only_a_disk_under_load_is_saturated(bytes_per_s: float, is_saturated: bool) -> None:
     world = on_disk(1)
     world.hold_cold = True
     world.send(Get((key(0),)))
@@ -264,8 +249,7 @@ def test_a_disk_under_load_is_saturated_and_not_slow(bytes_per_s: float, is_slow
     world.shard.cold_answer(replace(world.cold.do(read), took_s=0.4), world.now)
     stats = world.shard.stats(world.now)
     counters = dict(stats.counters)
-    assert (stats.paces[2][0].p95_s > SlownessSettings().floor_s) is is_slow
-    assert counters["disk_saturated"] == int(not is_slow)
+    assert counters["disk_saturated"] == int(is_saturated)
     assert counters["disk_bytes_per_second"] == pytest.approx(bytes_per_s, rel=0.1)
     world.tick(1.0)
     assert not dict(world.shard.stats(world.now).counters)["disk_saturated"]

@@ -140,12 +140,6 @@ export function size(bytes) {
   return `${at && bytes < 10 ? bytes.toFixed(1) : Math.round(bytes)} ${units[at]}`;
 }
 
-export function milliseconds(seconds) {
-  if (seconds == null) return "–";
-  const ms = seconds * 1000;
-  return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
-}
-
 export function duration(seconds) {
   const amounts = [
     ["d", 86400],

@@ -7,7 +7,6 @@ import {
   commands,
   count,
   duration,
-  milliseconds,
   percent,
   recent,
   sampled,
@@ -18,13 +17,21 @@ import {
 } from "./history.js";
 
 export const WINDOW_S = 60; // of the hit ratio and the lookups per second
-const CELLS = ["entries", "size", "hits", "rate", "pace"];
+const CELLS = ["entries", "size", "hits", "rate", "waiting"];
 
 export const cells = () =>
   Object.fromEntries(CELLS.map((name) => [name, h("span", { role: "cell", class: name })]));
 
+/** How much of the time a tier keeps work waiting, and whether that is because it is slow. */
+function waiting(name, tier) {
+  if (name !== "cold") return "in memory";
+  if (tier.waiting_share == null) return "–";
+  const share = percent(tier.waiting_share, 1);
+  return tier.is_slow ? `slow, ${share}` : share;
+}
+
 export function head(axis) {
-  const titles = ["entries", "size", "hits, last min", "lookups/s", "p95 read, write"];
+  const titles = ["entries", "size", "hits, last min", "lookups/s", "waiting for disk"];
   return h(
     "div",
     { role: "row", class: "row head" },
@@ -171,12 +178,7 @@ class TierRow {
     );
     put(this.cells.hits, percent(this.recent?.hits, this.recent?.lookups));
     put(this.cells.rate, count(this.recent?.perSecond));
-    const paces = [tier.reads_p95_s, tier.writes_p95_s];
-    const has_paces = paces.some((pace) => pace != null);
-    put(
-      this.cells.pace,
-      has_paces ? paces.map(milliseconds).join(", ") : this.tier === "cold" ? "–" : "in memory",
-    );
+    put(this.cells.waiting, waiting(this.tier, tier));
   }
 
   /** One line below a tier that is not just up: why, and for how long. */
@@ -215,7 +217,7 @@ class TierRow {
       generation: String(tier.generation),
       size: tier.bytes == null ? "–" : `${size(tier.bytes)} of ${size(tier.capacity_bytes)}`,
       "hits since start": `${percent(tier.hits, asked)} of ${count(asked)}`,
-      "p95 read, write": this.cells.pace.textContent,
+      "waiting for disk": this.cells.waiting.textContent,
     };
     this.facts.replaceChildren(
       ...Object.entries(facts).flatMap(([k, v]) => [h("dt", {}, k), h("dd", {}, v)]),

@@ -1,0 +1,122 @@
+"""Times the disk: how long it keeps the real work waiting, and how it does in a speed test.
+
+`failover/disk_speed.py` explains what the node makes of these figures.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+from tiercluster.common.clock import monotonic
+from tiercluster.common.files import write_all
+from tiercluster.node.common.cold_messages import ColdDelayed, DiskTiming
+from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.platforms.disks import disk_traffic
+from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file, write_back
+from tiercluster.platforms.proc import is_thread_runnable
+
+from .disk import Operations
+
+SAMPLE_S = 0.025  # an operation that is quicker than this never counts as waiting
+PERIOD_S = 1.0  # covered by one report
+
+TEST_BYTES = 2**20
+WRITE_BYTES = 2**19
+READ_BYTES = 2**18
+TEST_LIMIT_S = 1.0  # after this, the writing or the reading skips its remaining steps
+
+
+class DelayReporter:
+    """Sends a `ColdDelayed` after each PERIOD_S in which the disk has kept some operation waiting.
+
+    It samples the operations instead of timing them. The time of an operation includes its
+    computing, and any time in which the process got no CPU, so an overloaded host would seem to
+    have a slow disk. A sample counts only if an operation has lasted since the previous sample,
+    and its thread is blocked.
+
+    Args:
+        send: Takes the reports. It is called from the reporter's own thread.
+    """
+
+    def __init__(
+        self, directory: str, operations: Operations, send: Callable[[ColdDelayed], None]
+    ) -> None:
+        self._directory = directory
+        self._operations = operations
+        self._send = send
+        threading.Thread(target=self._run, name="delays", daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            self._operations.wait_for_any()
+            before = disk_traffic(self._directory)
+            waited_s = self._sample_one_period()
+            if waited_s > 0:
+                traffic = disk_traffic(self._directory).since(before)
+                timing = DiskTiming(waited_s, traffic.operations, traffic.moved_bytes)
+                self._send(ColdDelayed(timing))
+
+    def _sample_one_period(self) -> float:
+        """Return for how many seconds of the next PERIOD_S some operation waited for the disk."""
+        ends_at = monotonic() + PERIOD_S
+        waited_s = 0.0
+        while monotonic() < ends_at and self._operations.wait_for_any(ends_at - monotonic()):
+            earlier = self._operations.under_way()
+            time.sleep(SAMPLE_S)
+            lasting = earlier & self._operations.under_way()
+            if any(not is_thread_runnable(operation.thread_id) for operation in lasting):
+                waited_s += SAMPLE_S
+        return waited_s
+
+
+def run_speed_test(directory: str, faults: Faults) -> tuple[DiskTiming, DiskTiming]:
+    """Write and sync 1 MiB, as for a large value, and read it back.
+
+    Returns:
+        The timing of the writing, and that of the reading.
+
+    Raises:
+        OSError: The disk has failed, or is full.
+    """
+    chunk = os.urandom(WRITE_BYTES)  # which no file system can compress
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        writing = _time_steps(directory, _write_in_steps(file.fileno(), chunk, faults))
+        reading = _time_steps(directory, _read_in_steps(file.fileno(), faults))
+    return writing, reading
+
+
+def _time_steps(directory: str, steps: Iterator[int]) -> DiskTiming:
+    """Carry out steps of I/O, each of which yields its bytes, until TEST_LIMIT_S is over."""
+    before = disk_traffic(directory)
+    began = monotonic()
+    moved_bytes = 0
+    for step_bytes in steps:
+        moved_bytes += step_bytes
+        if monotonic() - began > TEST_LIMIT_S:
+            break
+
+    took_s = monotonic() - began
+    traffic = disk_traffic(directory).since(before)
+    # Some file systems, such as tmpfs and NFS, do not count their traffic.
+    return DiskTiming(took_s, traffic.operations, max(traffic.moved_bytes, moved_bytes))
+
+
+def _write_in_steps(fd: int, chunk: bytes, faults: Faults) -> Iterator[int]:
+    for offset in range(0, TEST_BYTES, WRITE_BYTES):
+        faults.before_io(writes=True)
+        write_all(fd, chunk, offset)
+        write_back(fd, offset, len(chunk))
+        yield len(chunk)
+    sync_file(fd)
+
+
+def _read_in_steps(fd: int, faults: Faults) -> Iterator[int]:
+    drop_cached(fd)
+    stop_readahead(fd)
+    for offset in range(0, TEST_BYTES, READ_BYTES):
+        faults.before_io(writes=False)
+        yield len(os.pread(fd, READ_BYTES, offset))
