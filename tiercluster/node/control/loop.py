@@ -31,9 +31,9 @@ from .actions import (
 from .coordinator import Coordinator
 from .map_source import Consensus
 
-STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally waits much less
+STALLED_S = 1.0  # for one turn of the Raft worker's loop, not counting its wait for messages
 # The same while a member has a newer map. This node's lease then ends, unless it gets that map.
-STALLED_BEHIND_S = 0.2
+STALLED_BEHIND_S = 0.15
 LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
 # The time between two of those checks.
 RECHECK_S = 0.02

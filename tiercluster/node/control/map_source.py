@@ -30,7 +30,8 @@ class Voter(Source, Protocol):
     Attributes:
         has_vote: Whether the worker may vote now. False while a new or wiped voter catches up
             (`tiermap/raft/admission.py`), and always on etcd.
-        stalled_s: Seconds since the last turn of the worker's loop, to detect a hang.
+        stalled_s: For how long the worker has been busy with one turn of its loop, to detect a
+            hang. It is 0 while the worker waits for something to do.
     """
 
     @property
@@ -101,7 +102,7 @@ class Consensus:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the last turn of the Raft worker's loop; 0 on a non-voter."""
+        """For how long the Raft worker has been busy with one turn; 0 on a non-voter."""
         return self._worker.stalled_s if self._worker is not None else 0.0
 
     @property

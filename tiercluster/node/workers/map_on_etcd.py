@@ -55,8 +55,8 @@ class MapOnEtcd:
         self._deliver = deliver
         self._inbox: Inbox[bytes | _Barrier] = Inbox(INBOX_LIMIT)
         self._stopping = threading.Event()
-        self._turned_at = monotonic()
-        self._driver = EtcdDriver(self._log, self._turned_at)
+        self._busy_from = monotonic()  # in the future while the thread waits for its next turn
+        self._driver = EtcdDriver(self._log, self._busy_from)
         self._thread = threading.Thread(target=self._run, name="map-on-etcd", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -84,14 +84,14 @@ class MapOnEtcd:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the thread last went through its loop, which a DNS lookup may block."""
-        return monotonic() - self._turned_at
+        """For how long the thread has been busy with its current turn, as in a DNS lookup."""
+        return max(monotonic() - self._busy_from, 0.0)
 
     # --- the thread -----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            self._turned_at = monotonic()
+            self._busy_from = monotonic()
             try:
                 self._turn()
             except EtcdError as error:
@@ -137,12 +137,14 @@ class MapOnEtcd:
         poll.register(self._inbox.fileno(), select.POLLIN)
         if self._gateway.watch is not None:
             poll.register(self._gateway.watch, select.POLLIN)
+        self._busy_from = monotonic() + BEAT_S
         poll.poll(BEAT_S * 1000)
 
     def _failed(self, reason: str) -> None:
-        self._turned_at = now = monotonic()
-        self._deliver_all(self._driver.on_failure(reason, now))
-        self._stopping.wait(self._driver.pause_s * random.uniform(0.5, 1.0))
+        self._deliver_all(self._driver.on_failure(reason, monotonic()))
+        pause_s = self._driver.pause_s * random.uniform(0.5, 1.0)
+        self._busy_from = monotonic() + pause_s
+        self._stopping.wait(pause_s)
 
     def _deliver_all(self, events: Iterable[ConsensusEvent[Any]]) -> None:
         for event in events:

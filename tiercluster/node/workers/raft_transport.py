@@ -25,6 +25,7 @@ from zmq.utils import z85
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
 from tiercluster.common.addresses import is_wildcard, split, versions
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 
@@ -50,7 +51,10 @@ ZAP_DENIED = b"400"
 class ZmqWire:
     """The ZeroMQ sockets over which a Raft worker exchanges messages with its peers.
 
-    One thread owns them. Other threads may only call `wake`.
+    One thread owns them. Other threads may only call `wake`, and read ``idle_until``.
+
+    Attributes:
+        idle_until: When the last wait for messages ended; during a wait, when it times out.
 
     Raises:
         JournalError: The Raft address cannot be bound.
@@ -59,6 +63,7 @@ class ZmqWire:
     def __init__(self, settings: RaftSettings) -> None:
         self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
         self.denied = 0
+        self.idle_until = -math.inf
         self._node_id = settings.node_id
         self._peers = dict(settings.peers)
         self._other_addresses: tuple[tuple[str, str], ...] = ()  # more addresses of peers
@@ -145,7 +150,11 @@ class ZmqWire:
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
         self._port.mend()
-        for source, _ in self._poller.poll(max(0, math.ceil(timeout_s * 1000))):
+        self.idle_until = monotonic() + timeout_s
+        ready = self._poller.poll(max(0, math.ceil(timeout_s * 1000)))
+        self.idle_until = monotonic()
+
+        for source, _ in ready:
             if source == self._woken:
                 self._unwake()
             elif self._zap is not None and source is self._zap:

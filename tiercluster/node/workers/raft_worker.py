@@ -130,8 +130,10 @@ class RaftWorker(Generic[S]):
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the last turn of the loop, for a watchdog."""
-        return monotonic() - self._ticked_at
+        """For how long the loop has been busy with its current turn, for a watchdog."""
+        wire = self._wire
+        busy_since = self._ticked_at if wire is None else max(self._ticked_at, wire.idle_until)
+        return max(monotonic() - busy_since, 0.0)
 
     def _wake(self) -> None:
         wire = self._wire
@@ -242,9 +244,9 @@ class RaftWorker(Generic[S]):
 
     def _rest(self, pause_s: float) -> None:
         end = monotonic() + pause_s
+        self._ticked_at = end  # a pause is not a stall
         while not self._stopping.is_set() and monotonic() < end:
             self._stopping.wait(min(self.settings.barrier_retry_s, pause_s))
-            self._ticked_at = monotonic()
             self._pass_barriers_on()
             self._deliver_all(self._driver.expire_barriers(monotonic()))
 

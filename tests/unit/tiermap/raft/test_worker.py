@@ -16,6 +16,7 @@ import pytest
 import zmq
 
 from tests.harness.bomb import Bomb
+from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tiercluster.tiermap.raft import Applied, BarrierDone, Healed, RaftCounters, Sick
 from tiercluster.tiermap.raft.member import RaftMember
@@ -35,6 +36,22 @@ def test_a_cluster_of_one_commits_at_once(make: MakeLoopback) -> None:
     assert alone.ears["n1"].state == ("c",)
     assert alone.ears["n1"].leader_status.is_leader
     assert alone.ears["n1"].leader_status.quorum
+
+
+def test_a_worker_that_waits_for_messages_is_not_stalled(
+    make: MakeLoopback, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alone = make(1)
+    alone.start()
+    alone.barrier("n1", "ready")
+    worker = alone.workers["n1"]
+    wait_until(lambda: worker.stalled_s == 0.0, "it waits")
+
+    disk_answers = threading.Event()
+    monkeypatch.setattr(RaftMember, "propose", lambda self, entry: disk_answers.wait(5))
+    worker.propose(b"c")
+    wait_until(lambda: worker.stalled_s > 0.02, "it is stalled")
+    disk_answers.set()
 
 
 def test_committed_commands_survive_a_restart(make: MakeLoopback) -> None:
