@@ -2,8 +2,8 @@
 
 The *feed* is a subscription to that member's map (`map_subscription`). A non-voter always uses a
 feed. A voter uses one while its Raft worker is sick (a full disk, a damaged log) or left behind
-(cut off from the leader, which another member still reaches). The node then still gets every
-decision, and sends its proposals through that member.
+(stalled by its disk, or cut off from a leader that another member still reaches). The node then
+still gets every decision, and sends its proposals through that member.
 """
 
 from __future__ import annotations

@@ -3,8 +3,9 @@
     its own Raft worker --sick, left behind, lost a split brain--> the feed of another member
              ^---------------it takes part again------------------------+
 
-A Raft worker is *sick* if it cannot use its log, and *left behind* if it has no quorum while other
-members may have one. The *feed* is a subscription to another member's map (`map_source`).
+A Raft worker is *sick* if it cannot use its log. It is *left behind* if it is *stalled* (it hangs
+with its disk), or *cut off* (it has no quorum, while other members may have one). The *feed* is a
+subscription to another member's map (`map_source`).
 
 A node without a vote always uses the feed. After a start, a node has *caught up* once a barrier has
 gone through the log: before that its map may be arbitrarily old.
@@ -75,7 +76,9 @@ class QuorumStatus:
         self._newest_heard = 0
         self._newest_from = ""
         self._behind_since: float | None = None
-        self.is_left_behind = self._is_alone = False
+        self.is_left_behind = False
+        self._is_cut_off = False
+        self._is_alone = False
         self._is_stalled = False  # whether the Raft worker's loop hangs
         self.lost_split_brain_in = 0  # the version of a forced reconfiguration not yet applied
         self._resubscribed_at = -math.inf
@@ -205,6 +208,7 @@ class QuorumStatus:
         self._join = "" if has_vote else self._join or "the voters"
         self.sick = ""
         self.is_left_behind = False
+        self._is_cut_off = False
         self._behind_since = None
 
     def _healed(self, now: float) -> None:
@@ -239,7 +243,7 @@ class QuorumStatus:
         return version < self._newest_heard
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
-        """Get maps from another member while this node's Raft worker is cut off from the quorum.
+        """Get maps from another member while this node's Raft worker is stalled or cut off.
 
         After a lost split brain, the subscription stays until it has delivered the forced
         reconfiguration.
@@ -251,45 +255,48 @@ class QuorumStatus:
             self.lost_split_brain_in = 0
             self._resubscribed_at = -math.inf
             return [] if self.sick or self.is_left_behind else [LeaveFeed()]
-        if not self._update_left_behind(version, now) or self.sick:
-            return []
-        if not self.is_left_behind:
-            return [log("warning", "hears_the_leader_again", map_version=version), LeaveFeed()]
-        through = state.map.member(self._newest_from)
-        first = through.address if through is not None else self._seed
-        return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]
-
-    def _update_left_behind(self, version: int, now: float) -> bool:
-        """Decide whether this voter must get maps from another member; return if that has changed.
-
-        A Raft worker without a quorum is left behind LEFT_BEHIND_S after either sign: a member has
-        a map newer than ``version``, or the quorum has been missing for ALONE_S, so that the voters
-        may have changed. One that hangs is left behind at the sign, since no election will help it.
-        """
-        if self._join or self.sick or (self._worker_status.quorum and not self._is_stalled):
+        if self._join or self.sick:  # it uses a feed anyway
+            self.is_left_behind = False
+            self._is_cut_off = False
             self._behind_since = None
-            return self._set_left_behind(is_left_behind=False, now=now)
+            return []
+
+        actions: list[Action] = []
+        was_cut_off = self._is_cut_off
+        self._is_cut_off = self._judge_cut_off(version, now)
+        if self._is_cut_off != was_cut_off:
+            event = "left_behind" if self._is_cut_off else "hears_the_leader_again"
+            actions.append(log("warning", event, map_version=version))
+
+        # A stalled worker does not wait for a sign that the others are ahead. If it was the leader,
+        # they may have nothing to decide but this node's own proposals.
+        # If all voters stall at once, they subscribe to each other in vain, but without harm. None
+        # of them reports a quorum first-hand, and each returns to its worker when that resumes.
+        was_left_behind = self.is_left_behind
+        self.is_left_behind = self._is_stalled or self._is_cut_off
+        if self.is_left_behind and not was_left_behind:
+            through = state.map.member(self._newest_from)
+            first = through.address if through is not None else self._seed
+            actions.append(SubscribeToFeed(state, first))
+        elif was_left_behind and not self.is_left_behind:
+            self._use_status(self._worker_status, now)
+            actions.append(LeaveFeed())
+        return actions
+
+    def _judge_cut_off(self, version: int, now: float) -> bool:
+        """Return whether the Raft worker has no quorum, although other members may have one.
+
+        That holds from LEFT_BEHIND_S after either sign: a member has a map newer than ``version``,
+        or the quorum has been missing for ALONE_S, so that the voters may have changed.
+        """
+        if self._worker_status.quorum:
+            self._behind_since = None
+            return False
         can_ask = version > 0 or bool(self._seed)
         self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
         if self._behind_since is None and (self.is_behind(version) or self._is_alone):
             self._behind_since = now
-        if self.is_left_behind or self._behind_since is None:
-            return False
-        is_due = self._is_stalled or now - self._behind_since > LEFT_BEHIND_S
-        return self._set_left_behind(is_due, now)
-
-    def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
-        """Record whether the Raft worker is cut off from the leader; return whether that changed.
-
-        Once it is no longer cut off, its leader status replaces the one from the member that
-        supplied the tier maps meanwhile.
-        """
-        if is_left_behind == self.is_left_behind:
-            return False
-        self.is_left_behind = is_left_behind
-        if not is_left_behind and not self.sick:
-            self._use_status(self._worker_status, now)
-        return True
+        return self._behind_since is not None and now - self._behind_since > LEFT_BEHIND_S
 
     def _use_status(self, leader_status: LeaderStatus, now: float) -> None:
         """Make this status the current one, and note when the quorum was lost."""

@@ -151,22 +151,38 @@ def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> No
     assert not world.of(ConsensusReport)[-1].voting
 
 
-def test_a_voter_whose_raft_worker_hangs_follows_a_member_that_knows_more() -> None:
-    """Its disk hangs, so it keeps repeating its last status: that there is a quorum."""
+def test_a_voter_whose_raft_worker_hangs_follows_another_member_at_once() -> None:
+    """It was the leader, so nobody has a newer map until its own proposals get out."""
     world = World("n2", "n3")
     world.tell(Stalled(True))
     assert not world.of(ConsensusReport)[-1].quorum
-    world.run(2)
-    assert followed(world) == [], "nobody knows more"
-    hear_of_newer(world)
-    world.run(0.1)
-    assert followed(world) == [SubscribeToFeed(world.state, "n2:1")]
+    assert [type(action) for action in followed(world)] == [SubscribeToFeed]
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum
     world.run(2)
     world.tell(Stalled(False))
     assert followed(world)[1:] == [LeaveFeed()]
     assert world.of(ConsensusReport)[-1].quorum
+
+
+def test_a_raft_worker_that_resumes_gets_the_proposals_even_before_it_has_a_quorum() -> None:
+    """The member that this node follows may be stalled too, and follow this node in turn."""
+    world = World("n2", "n3")
+    world.tell(LOST)
+    world.tell(Stalled(True))
+    world.run(2)
+    world.tell(Stalled(False))
+    assert [type(action) for action in followed(world)] == [SubscribeToFeed, LeaveFeed]
+
+
+def test_a_raft_worker_that_resumes_but_is_cut_off_stays_with_the_other_member() -> None:
+    world = World("n2", "n3")
+    world.tell(LOST)
+    world.tell(Stalled(True))
+    hear_of_newer(world)
+    world.run(1)
+    world.tell(Stalled(False))
+    assert [type(action) for action in followed(world)] == [SubscribeToFeed]
 
 
 def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
