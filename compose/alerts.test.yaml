@@ -72,6 +72,8 @@ tests:
         values: "_x5 1x10"
       - series: 'tiercluster_finding{instance="a",kind="no_vote",subject="n1"}'
         values: "1x20"
+      - series: 'tiercluster_finding{instance="a",kind="disk_stuck",subject="n3"}'
+        values: "_x5 1x10"
       - series: 'up{job="tiercluster",instance="b"}'
         values: "0x20"
       - series: 'tiercluster_finding{instance="a",kind="disagree",subject="n1"}'
@@ -93,6 +95,13 @@ tests:
             exp_annotations:
               summary: "n1 is not voting: run `tiercluster doctor` to find out why"
               what_to_do: docs/guides/cluster/troubleshooting.md#a-dead-voter
+      - alertname: TierclusterDiskStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {subject: n3, severity: warning}
+            exp_annotations:
+              summary: the disk of n3 does not answer
+              what_to_do: docs/guides/cluster/troubleshooting.md#a-stuck-disk
       - alertname: TierclusterNoMetrics
         eval_time: 6m
         exp_alerts:

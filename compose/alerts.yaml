@@ -83,6 +83,15 @@ groups:
           summary: "{{ $labels.subject }} is not voting: run `tiercluster doctor` to find out why"
           what_to_do: docs/guides/cluster/troubleshooting.md#a-dead-voter
 
+      - alert: TierclusterDiskStuck
+        expr: max by (subject) (tiercluster_finding{kind="disk_stuck"})
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the disk of {{ $labels.subject }} does not answer"
+          what_to_do: docs/guides/cluster/troubleshooting.md#a-stuck-disk
+
       - alert: TierclusterTierDown
         expr: max by (subject) (tiercluster_finding{kind=~"tier_down|tier_failing"})
         for: 5m

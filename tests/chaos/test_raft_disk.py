@@ -51,6 +51,9 @@ def test_a_member_whose_journal_hangs_learns_what_the_others_decide(tmp_path: Pa
         known_s = time.monotonic() - began
         assert known_s < HANGS_S, "its disk had come back: nothing was shown"
         assert "raft_stalled" in cluster.log(VICTIM)
+        diagnosis = cluster.order("doctor", at="n1").out
+        assert f"{VICTIM} cannot write its Raft log" in diagnosis
+        assert "network" not in diagnosis
         cluster.disk.heal()
         wait_until(lambda: "raft_resumed" in cluster.log(VICTIM), "its Raft worker goes on")
         wait_until(lambda: cluster.status(at=VICTIM)["quorum"], "it has a quorum")

@@ -20,6 +20,7 @@ ELSEWHERE = {
     ],
     "Nodes are too far apart": ["chaos/test_slow_links.py::test_doctor_names_a_node_that_is_too"],
     "A saturated disk": ["chaos/test_busy_disks.py::test_a_job_that_saturates_the_disks"],
+    "A stuck disk": ["chaos/test_raft_disk.py::test_a_member_whose_journal_hangs"],
     "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
     "Two clusters share an address": ["chaos/test_directories.py::test_a_stranger_is_critical"],
     "Add a node": [

@@ -17,6 +17,7 @@ from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Location, json_flag, reach_cache
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.client.admin import Admin
+from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import ProtocolError, TierclusterError
@@ -125,6 +126,13 @@ def _diagnose_settings(
 
 def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
+    status = _status_at(admin, settings.address)
+    if status is not None and (status.is_log_stuck or status.count("disk_stuck")):
+        # Touching its directories would make this command hang, too.
+        text = f"the settings of {status.id} were not checked, because its disk is stuck"
+        yield Diagnosis(WARN, "data", text, "run `tiercluster doctor` again once the disk answers")
+        return
+
     problems = list(preflight.problems(settings))
     for problem in problems:
         yield Diagnosis(
@@ -138,7 +146,7 @@ def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
             yield _directory(node.cold_directory, "cold_dir")
     if settings.map and "etcd secrets" not in failed:  # it would send the password unencrypted
         yield _etcd(settings)
-    running = _node_at(admin, settings.address)
+    running = status.id if status else ""
     for port in preflight.ports(settings):
         is_first = port.node in ("", settings.id)
         name = port.name if is_first else f"{port.name} of {port.node}"
@@ -180,13 +188,12 @@ def _directory(directory: Path, setting: str) -> Diagnosis:
     return Diagnosis(OK, setting, f"{directory} {word}")
 
 
-def _node_at(admin: Admin, where: str) -> str:
-    """Return the ID of the node that answers at this address; empty if no node does."""
+def _status_at(admin: Admin, where: str) -> NodeStatus | None:
+    """Return the status of the node that answers at this address; None if no node does."""
     try:
-        status = admin.status_of(where)
+        return admin.status_of(where)
     except TierclusterError:
-        return ""
-    return status.id if status else ""
+        return None
 
 
 def _port(name: str, where: str, running: str) -> Diagnosis:
@@ -212,7 +219,7 @@ def _reach_cluster(invocation: Invocation, admin: Admin) -> Iterator[Diagnosis]:
     tier_map = view.map
     members = {member.address for member in tier_map.members}
     for where in invocation.addresses:
-        if where not in members and not _node_at(admin, where):
+        if where not in members and _status_at(admin, where) is None:
             advice = "remove it from --cluster, or check that machine"
             yield Diagnosis(WARN, "cluster", f"no response from {where}", advice)
     count = len(tier_map.present)

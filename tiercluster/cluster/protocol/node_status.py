@@ -78,6 +78,7 @@ class NodeStatus:
     hears_quorum: bool = False
     voting: bool = False
     note: str = ""  # why it does not vote
+    is_log_stuck: bool = False  # its Raft worker hangs, waiting for the disk of its log
     other_voters: str = ""  # the voters according to Raft, if they have long differed from the map
     strangers: tuple[str, ...] = ()  # members at whose address another cluster has answered
     digest_mismatches: int = 0  # how often another member's state differed

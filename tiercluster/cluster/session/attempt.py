@@ -549,8 +549,8 @@ def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
         "etcd, or a majority of the nodes" if tier_map.is_on_etcd else "a majority of the voters"
     )
     return NoQuorum(
-        f"quorum is lost: {node} cannot reach {needed}. Start the missing nodes, or repair the "
-        "network between them; `tiercluster doctor` names them"
+        f"quorum is lost: {node} cannot reach {needed}. A node may be down or cut off, or its "
+        "disk may be stuck; run `tiercluster doctor` to find out"
     )
 
 

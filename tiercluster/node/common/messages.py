@@ -415,6 +415,7 @@ class ConsensusReport:
         failed_frames: The committed commands that the Raft worker could not apply.
         other_voters: As in `NodeStatus`.
         strangers: As in `NodeStatus`.
+        is_log_stuck: As in `NodeStatus`.
     """
 
     leader: str | None
@@ -427,6 +428,7 @@ class ConsensusReport:
     failed_frames: int = 0
     other_voters: str = ""
     strangers: tuple[str, ...] = ()
+    is_log_stuck: bool = False
 
 
 @dataclass(frozen=True, slots=True)

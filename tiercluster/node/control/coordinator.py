@@ -133,7 +133,9 @@ class Coordinator:
         self._jitter = jitter
         # The last applied state. The version of its map never falls.
         self._state = MapState()
-        self._quorum = QuorumStatus(process_id, settings.joins_through, now, settings.join)
+        self._quorum = QuorumStatus(
+            process_id, settings.joins_through, now, settings.join, is_on_etcd=bool(settings.map)
+        )
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, process_id, self.counters, now, hash_secret)
         self._identity = Identity(settings, process_id, saved.map, now)
@@ -695,7 +697,7 @@ class Coordinator:
 
     def _tick_admin(self, now: float) -> None:
         """Propose the commands of pending admin requests, and answer those that have timed out."""
-        frames, answers = self._admin.tick(self._quorum.quorum_lost_s(now), now, self._quorum.sick)
+        frames, answers = self._admin.tick(self._quorum.quorum_lost_s(now), now, self._quorum.fault)
         self._actions += [ProposeFrame(frame) for frame in frames]
         self._answer(answers)
 

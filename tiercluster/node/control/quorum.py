@@ -50,13 +50,17 @@ class QuorumStatus:
         process_id: Unique to this process; the prefix of its barriers' ids.
         join: The address through which a non-voter joins; empty for a voter.
         seed: A member's address, for use before there is a map; may be empty.
+        is_on_etcd: The map is on etcd, so the worker that may stall has no log on this node.
 
     Attributes:
         sick: Why the Raft worker cannot take part; empty if it can.
         split_brain: The last conflicting history that this node was asked to resolve.
     """
 
-    def __init__(self, process_id: str, join: str, now: float, seed: str = "") -> None:
+    def __init__(
+        self, process_id: str, join: str, now: float, seed: str = "", *, is_on_etcd: bool = False
+    ) -> None:
+        self._is_on_etcd = is_on_etcd
         self._process_id = process_id
         self._started_at = now
         self._join = join
@@ -202,6 +206,13 @@ class QuorumStatus:
         """Whether this node's own Raft worker works, and has a quorum."""
         is_out = bool(self.sick) or self._is_stalled or self.is_left_behind
         return self.is_voter and not is_out and self._worker_status.quorum
+
+    @property
+    def fault(self) -> str:
+        """Why this node's own Raft worker does not work, for an operator; empty if it does."""
+        if self.sick or not self._is_stalled:
+            return self.sick
+        return "etcd does not answer" if self._is_on_etcd else "the disk of its Raft log is stuck"
 
     def use_role(self, has_vote: bool) -> None:
         """Become a voter or a non-voter, and forget the failures of the replaced Raft worker."""
@@ -364,7 +375,7 @@ class QuorumStatus:
 
         ``map_mismatches`` counts the versions at which another member had a different map.
         """
-        note = self.sick or (f"getting the map from {self._join}" if self._join else "")
+        note = self.fault or (f"getting the map from {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
             note = "no contact with the leader, getting the map from another member"
         is_voting = not note
@@ -380,6 +391,7 @@ class QuorumStatus:
             is_first_hand=quorum and is_voting and self._leader_status.term > 0,
             failed_frames=self.counted.failed_frames if self.counted else 0,
             other_voters=self._other_voters,
+            is_log_stuck=self._is_stalled and not self._is_on_etcd,
         )
 
 

@@ -576,7 +576,12 @@ class ShardEngine:
         self.store.watch_tiers()
         return ShardStats(
             tiers=tuple(self._tier_stats(place, now) for place in (HOT, WARM, COLD)),
-            counters=(*self.counters(), *self._repair_counters(now), *self._disk.counters(now)),
+            counters=(
+                *self.counters(),
+                *self._repair_counters(now),
+                *self._disk.counters(now),
+                ("disk_stuck", int(self.cold_queue.is_stuck(now))),
+            ),
             breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
             slow_disk=self._slow_disk.report(now),
         )

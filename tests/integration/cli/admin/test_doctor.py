@@ -209,6 +209,17 @@ def test_a_port_of_the_local_node_is_ok_also_with_a_wildcard_address(
         assert "in use; node n2 runs here" in run("doctor", "--config", str(config)).out
 
 
+@pytest.mark.parametrize("said", [{"is_log_stuck": True}, {"counters": {"disk_stuck": 1}}])
+def test_doctor_does_not_touch_a_local_disk_that_is_stuck(
+    run: Run, cluster: StagedCluster, config: Path, said: dict[str, Any]
+) -> None:
+    config.write_text(f'{config.read_text()}advertise = "127.0.0.1:7702"\n')
+    cluster.said = {"n2": said}
+    lines = run("doctor", "--config", str(config), "--json").json
+    assert [line["level"] for line in lines if line["check"] == "data"] == ["warn"]
+    assert "is stuck" in lines[0]["text"]
+
+
 def test_an_etcd_that_does_not_answer_is_a_finding(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('map = "etcd://127.0.0.1:1/app"')

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import pytest
+
 from tiercluster.node.control.actions import log
 from tiercluster.node.control.loop import LATE_CHECKS, RECHECK_S, STALLED_S, ControlLoop
 from tiercluster.node.control.quorum import QuorumStatus
@@ -41,6 +43,19 @@ def test_a_short_stall_counts_once_a_member_has_a_newer_map_and_until_it_ends() 
         for _ in range(LATE_CHECKS):
             loop.turn([], 0.0, 0.0)
         assert core.handle.call_count == reports
+
+
+@pytest.mark.parametrize(("is_on_etcd", "cause"), [(False, "disk"), (True, "etcd")])
+def test_the_status_says_what_a_stalled_worker_waits_for(is_on_etcd: bool, cause: str) -> None:
+    quorum = QuorumStatus("token", "", 0.0, is_on_etcd=is_on_etcd)
+    quorum.handle(Stalled(is_stalled=True), MapState(), 1.0)
+    report = quorum.report(0)
+    assert cause in report.note
+    assert not report.voting
+    assert report.is_log_stuck is not is_on_etcd
+
+    quorum.handle(Stalled(is_stalled=False), MapState(), 2.0)
+    assert not quorum.report(0).is_log_stuck
 
 
 def test_a_slow_raft_worker_is_a_warning_only_after_the_start() -> None:

@@ -69,6 +69,7 @@ class FindingKind(StrEnum):
     STRANGER = auto()
     NODE_DOWN = auto()
     SILENT = auto()
+    DISK_STUCK = auto()
     NO_VOTE = auto()
     TIER_DOWN = auto()
     TIER_FAILING = auto()
@@ -136,6 +137,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.STOPPED: Rule(Level.FAILURE, "start"),
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}"),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}"),
+    FindingKind.DISK_STUCK: Rule(Level.FAILURE, "disk of {}"),
     FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}"),
     FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}"),
     FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}"),
@@ -384,7 +386,13 @@ def _is_none_serving(view: View) -> bool:
 def _way_to_a_quorum(view: View) -> str:
     if view.map.is_on_etcd:
         return "bring etcd back, or fix the network to it"
-    if silent := [m.id for m in view.map.present if m.votes and m.id not in view.statuses]:
+
+    silent = [m.id for m in view.map.present if m.votes and m.id not in view.statuses]
+    if view.stuck_voters:
+        advice = f"get the disk of {listed(view.stuck_voters)} working again"
+        return f"{advice}, and check on {listed(silent)}" if silent else advice
+
+    if silent:
         advice = f"start {', '.join(silent)}, or fix the network to them"
     else:
         advice = "all voters are running: fix the network between them"
@@ -406,8 +414,8 @@ def _of_votes(view: View) -> Iterator[Finding]:
         if member.votes and member.state is NodeState.LEFT:
             text = f"{node} was removed but is still a voter: the cluster is one vote short"
             yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
-        elif status is None or status.voting:
-            continue
+        elif status is None or status.voting or status.is_log_stuck:
+            continue  # `_of_stuck_disks` reports a stuck log
         elif member.raft == ON_ETCD:
             advice = "fix the cause; until then it learns of changes only from other members"
             yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice)
@@ -869,8 +877,11 @@ def _cause(record: TierRecord) -> _Cause:
 def _of_status(
     view: View, member: Member | None, node: str, status: NodeStatus
 ) -> Iterator[Finding]:
+    yield from _of_stuck_disks(member, node, status)
     yield from _of_serving(member, node, status)
-    if not status.hears_quorum or status.is_in_minority:
+    # A stuck Raft log explains why its own node sees no quorum, and why the cluster has none.
+    is_explained = status.is_log_stuck or (bool(view.stuck_voters) and not view.has_quorum)
+    if status.is_in_minority or not (status.hears_quorum or is_explained):
         advice = "if this persists, fix the network between it and the other members"
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(view.map, node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
@@ -888,6 +899,26 @@ def _of_status(
     yield from _of_distances(node, status)
     yield from _of_credentials(node, status)
     yield from _of_counts(node, status)
+
+
+def _of_stuck_disks(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yield a finding for a stuck Raft log, and one for a stuck cold tier that is still in service.
+
+    The two may be on different disks.
+    """
+    advice = (
+        "check `dmesg` and `iostat -x 1` on that machine, and whether the file system is frozen "
+        "for a snapshot; the node recovers by itself once the disk answers"
+    )
+    if status.is_log_stuck:
+        text = f"{node} cannot write its Raft log, so it is not voting: the disk of --data is stuck"
+        yield Finding(FindingKind.DISK_STUCK, node, text, advice)
+
+    is_readable = member is not None and member.tier(Tier.COLD).is_readable
+    if status.count("disk_stuck") and is_readable and not status.tier(Tier.COLD).is_tripped:
+        ref = str(TierRef(node, Tier.COLD))
+        text = f"{ref} is still in service, but its disk is stuck: calls that need it wait or fail"
+        yield Finding(FindingKind.DISK_STUCK, ref, text, advice)
 
 
 def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:

@@ -70,6 +70,11 @@ class View:
         """The ids of the configured voters that have never joined."""
         return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
 
+    @property
+    def stuck_voters(self) -> list[str]:
+        """The ids of the nodes that cannot vote because the disk of their Raft log is stuck."""
+        return sorted(node for node, status in self.statuses.items() if status.is_log_stuck)
+
     def tier(self, node: str, tier: Tier) -> TierReport:
         """Return the node's report on one of its tiers; all zeros if the node did not answer."""
         return self.statuses.get(node, _SILENCE).tier(tier)
@@ -175,6 +180,7 @@ def node_status(
         hears_quorum=consensus.quorum,
         voting=consensus.voting,
         note=consensus.note,
+        is_log_stuck=consensus.is_log_stuck,
         other_voters=consensus.other_voters,
         strangers=consensus.strangers,
         digest_mismatches=consensus.digest_mismatches,

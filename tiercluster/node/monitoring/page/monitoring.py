@@ -219,6 +219,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 _DISK_LEVELS = {
     "disk_saturated": "1 while work keeps waiting for a disk that is working at its limit",
     "disk_bytes_per_second": "Recent rate of the disk's reads and writes, while this node uses it",
+    "disk_stuck": "1 while work waits for a disk that does not answer",
     "parts_held": "Parts of large values stored on this node",
     "values_unreachable": "Costly values lost here that only an absent node or disk may have",
     "scrub_hurries": "1 while this node searches its disk for missing or damaged copies",

@@ -280,6 +280,11 @@ class ColdQueue(Job):
         """Return whether callers should go around the disk instead of waiting for it."""
         return self.silent_s(now) >= SILENT_S
 
+    def is_stuck(self, now: float) -> bool:
+        """Like `is_silent`, but also true if only a commit of the ledger is stuck."""
+        judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
+        return self.is_silent(now) or self.disk.stuck_s(now - next(judged, now), now) > 0
+
     def _is_awaited(self, now: float) -> bool:
         """Return whether reads go on waiting. They outlast a pause of a disk with last copies."""
         silent_s = self.silent_s(now)

@@ -29,6 +29,8 @@ NODES = ("n1", "n2", "n3")
 LOST = {"quorum": False, "hears_quorum": False}
 IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
+STUCK_LOG = TOLD | {"is_log_stuck": True}
+STUCK_COLD = {"counters": {"disk_stuck": 1}}
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
 ROWS = {"counters": {"persistent_entries": 5}}
@@ -77,6 +79,12 @@ CASES: list[tuple[View, str, bool]] = [
     (view({"state": NodeState.LEFT, "raft": ""}, silent=("n2",)), "", False),
     (view(silent=("n2",)), "silent n2", True),
     (view(says=TOLD), "no_vote n2", True),
+    (view(says=STUCK_LOG), "disk_stuck n2", True),
+    (view(says=STUCK_LOG | LOST), "disk_stuck n2", True),
+    (view(says=STUCK_LOG | {"is_in_minority": True}), "disk_stuck n2, cut_off n2", True),
+    (view(all_say=LOST, says=STUCK_LOG), "no_quorum, disk_stuck n2", True),
+    (view(says=STUCK_COLD), "disk_stuck n2/cold", True),
+    (view(says=STUCK_COLD | {"tiers": TRIPPED}), "tier_failing n2/cold", True),
     (view(says=TOLD, raft=ON_ETCD), "no_vote n2", True),
     (view({"raft": ""}, TOLD), "", False),
     (view(first_voters=(("n1", "h:2"), ("n4", "h:2"))), "not_joined n4", True),
@@ -190,6 +198,17 @@ def test_every_kind_has_a_rule_and_a_case() -> None:
     assert (
         set(FindingKind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
     )
+
+
+@pytest.mark.parametrize("silent", [(), ("n3",)])
+def test_a_quorum_that_is_lost_to_a_stuck_disk_is_not_blamed_on_the_network(
+    silent: tuple[str, ...],
+) -> None:
+    no_quorum = findings(view(all_say=LOST, says=STUCK_LOG, silent=silent))[0]
+    assert "the disk of n2" in no_quorum.advice
+    assert "network" not in no_quorum.advice
+    assert "recover" not in no_quorum.advice
+    assert all(node in no_quorum.advice for node in silent)
 
 
 def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import random
 from dataclasses import replace
 
@@ -14,6 +15,7 @@ from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Sto
 from tiercluster.node.common.cold_messages import (
     SILENT_S,
     ColdActivity,
+    ColdClose,
     ColdDied,
     ColdRead,
     ColdWrite,
@@ -253,6 +255,28 @@ def test_only_a_disk_under_load_is_saturated(bytes_per_s: float, is_saturated: b
     assert counters["disk_bytes_per_second"] == pytest.approx(bytes_per_s, rel=0.1)
     world.tick(1.0)
     assert not dict(world.shard.stats(world.now).counters)["disk_saturated"]
+
+
+def test_a_silent_disk_is_reported_as_stuck_until_it_answers() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    world.send(Get((key(0),)))
+    assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
+    assert dict(world.shard.stats(world.now + SILENT_S).counters)["disk_stuck"]
+    world.work(SILENT_S, 125e6)
+    assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_stuck"), [(0.0, True), (125e6, False)])
+def test_a_late_commit_is_reported_as_stuck_only_if_the_disk_does_nothing_else(
+    bytes_per_s: float, is_stuck: bool
+) -> None:
+    """A frozen file system still answers reads, so its disk is not silent."""
+    world = on_disk(1)
+    world.hold_cold = True
+    world.shard.cold_queue.submit(ColdClose, lambda answer, now: None, world.now, math.inf)
+    world.work(SILENT_S + 1, bytes_per_s)
+    assert dict(world.shard.stats(world.now).counters)["disk_stuck"] == int(is_stuck)
 
 
 def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:

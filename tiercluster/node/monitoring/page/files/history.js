@@ -6,6 +6,7 @@ const WORDS = {
   node_down: "down",
   tier_down: "down",
   tier_failing: "failing",
+  disk_stuck: "waiting for a stuck disk",
   cut_off: "cut off",
   not_serving: "not serving",
   no_tier: "not serving",
