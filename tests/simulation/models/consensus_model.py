@@ -340,6 +340,15 @@ class Consensus:
     def set_subscribed(self, name: str, is_subscribed: bool) -> None:
         """Set whether this node gets its maps from another member instead of its Raft worker."""
 
+    # --- logs, which never hang here (see `stalled_logs`) -----------------------------------------
+
+    def stalled_s(self, name: str) -> float:
+        """Return for how long this member's Raft worker has waited for its disk."""
+        return 0.0
+
+    def heal_logs(self) -> None:
+        """Let the disks of all Raft logs answer."""
+
 
 class Etcd(Consensus):
     """The map on etcd: a separate host, and any node that reaches it can commit commands."""

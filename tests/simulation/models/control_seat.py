@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 class ControlSeat:
     """One process's coordinator. To its loop, this is both the shell and the consensus."""
 
-    stalled_s = 0.0
-
     def __init__(self, start: Start, node: SimNode, consensus: Consensus, world_loop: Loop) -> None:
         self._node = node
         self._name = node.name
@@ -38,6 +36,10 @@ class ControlSeat:
         )
         both: Any = self
         self.loop = ControlLoop(self.coordinator, both, both)
+
+    @property
+    def stalled_s(self) -> float:
+        return self._consensus.stalled_s(self._name)
 
     def _new_id(self) -> str:
         self._count += 1

@@ -65,6 +65,7 @@ from .probes import PROBE_BUGS
 from .quotas import QUOTA_BUGS
 from .returns import RETURN_BUGS
 from .single_server import SINGLE_SERVER_BUGS
+from .stalls import STALL_BUGS
 from .stops import STOP_BUGS
 from .voters import VOTER_BUGS
 
@@ -180,6 +181,7 @@ BUGS: dict[str, Bug] = (
     | SINGLE_SERVER_BUGS
     | CLOCK_BUGS
     | VOTER_BUGS
+    | STALL_BUGS
     | GRANTOR_BUGS
     | {
         "no lease handoff": Bug(

@@ -13,6 +13,7 @@ from tests.simulation.models.consensus_model import ETCD, USUAL_LAGS, Consensus
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
+from tests.simulation.models.stalled_logs import ConsensusWithStalls
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from tiercluster.tiermap import Tier
 
@@ -28,6 +29,7 @@ IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
 IN_A_TRANSFER = ("crash", "crash", "disk", "disk", "fill", "pause", "stop", "isolate", "cut_client")
 VOTED_S = (2.5, 6.0)  # before and after grantors that have just started vote a member out
 MAX_QUEUE_S = 1.5  # of another program's work at a disk
+STALLS_S = (0.3, 1.5, 3.0, 7.0)  # for how long the disk under a Raft log hangs
 LOOK_S = 0.02  # between two checks of a condition
 
 
@@ -77,6 +79,7 @@ class Nemesis:
         self._is_on = self._host.is_busy = False
         self._loop.note("-", "everything is healed")
         self._network.heal_all()
+        self._consensus.heal_logs()
         self._consensus.lags = min(self._consensus.lags, USUAL_LAGS)
         for node in self._nodes:
             node.disk.heal()
@@ -537,6 +540,23 @@ class Nemesis:
             node.disk.plan = None
 
         self._heal_after(well, 2.0)
+
+    def _stall(self) -> None:
+        """Hang the disk under a Raft log, often the leader's. It usually has the cold tier, too."""
+        consensus = self._consensus
+        assert isinstance(consensus, ConsensusWithStalls)
+        leaders = [node for node in self._nodes if node.name == consensus.leader]
+        node = self._loop.random.choice([self._node(), *leaders])
+        consensus.hang_log(node.name)
+        if self._loop.chance(0.7):
+            node.disk.plan = FaultPlan("hang")
+            self._loop.note(node.name, f"has a disk that is sick: {node.disk.plan}")
+
+        def well() -> None:
+            consensus.heal_log(node.name)
+            node.disk.plan = None
+
+        self._loop.after(self._loop.random.choice(STALLS_S), well)
 
     def _backup(self) -> None:
         """Have another program keep a disk's queue long for some seconds. That is no fault."""

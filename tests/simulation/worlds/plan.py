@@ -177,6 +177,7 @@ class Plan:
     loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
+    has_stalls: bool = False  # the disks under Raft logs can hang (`stalled_logs`, `stalls`)
     has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
     only_calls: tuple[str, ...] = ()  # of `large_users`, equally often; none: all
     user_every_s: float = 0.04  # between two calls of `users`, on average
@@ -858,6 +859,30 @@ def direct_plan(plan: Plan) -> Plan:
 def etcd_plan(plan: Plan) -> Plan:
     """Keep the map on etcd, and add faults that cut nodes off from it."""
     return replace(plan, is_on_etcd=True, faults=(*plan.faults, ("etcd", 10)))
+
+
+def stalls_plan(plan: Plan) -> Plan:
+    """Plan a world in which the disks under Raft logs hang, and most values are persistent.
+
+    With an even seed, the only other faults are crashes and stops.
+    """
+    others = FAULTS if plan.seed % 2 else OF_A_BUSY_HOST
+    often = sum(weight for _, weight in others)
+    return replace(
+        rough_plan(plan.seed),
+        has_stalls=True,
+        has_persistence=True,
+        nodes=plan.nodes,
+        replicas=plan.replicas,
+        keys=plan.keys,
+        faults=(*others, ("stall", often)),
+        fault_every_s=1.5,
+        call_every_s=0.08,
+        rough_s=10.0,
+        late=0,
+        is_starved=False,
+        ends_partitioned=False,
+    )
 
 
 def voters_plan(plan: Plan) -> Plan:

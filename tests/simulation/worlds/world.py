@@ -24,6 +24,7 @@ from tests.simulation.models.consensus_model import USUAL_LAGS, Consensus, Etcd
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
+from tests.simulation.models.stalled_logs import ConsensusWithStalls
 from tests.simulation.models.voters_model import ConsensusOfGroups
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
@@ -59,6 +60,7 @@ from .precious import PreciousUsers
 from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
 from .single_server import OPEN_S, SingleServer
+from .stalls import stall_the_leader
 from .trials import Trials
 from .users import Users
 from .workload import TIMEOUTS_S, Operators, Workload
@@ -143,6 +145,8 @@ class World:
         parts = self.loop, self.network, self.checkers.committed
         if self.plan.voters:
             return ConsensusOfGroups(*parts, self.plan.names[: self.plan.voters])
+        if self.plan.has_stalls:
+            return ConsensusWithStalls(*parts)
         return Etcd(*parts) if self.plan.is_on_etcd else Consensus(*parts)
 
     def _node(self, name: str) -> SimNode:
@@ -233,6 +237,8 @@ class World:
                 self._prove_partitioned()
             if self.plan.loses_domain:
                 lose_domain(self)
+            if self.plan.has_stalls:
+                stall_the_leader(self)
             if directories is not None:
                 directories.prove()
             if self.plan.trial:
