@@ -98,6 +98,14 @@ class _Wanted:
     size_bytes: int
     heads: bool
 
+    def is_out_of_patience(self, silent_s: float, now: float) -> bool:
+        """Return whether to give this read up, after the disk has been silent for so long."""
+        # Only SILENT_S of an earlier silence count, so a caller with a long timeout always waits:
+        # 1. A disk is stuck for 8 s, and recovers. Its next sign of life is a moment away.
+        # 2. A caller that would wait for 15 s asks for some entries.
+        # 3. If all 8 s counted, it would get misses at once, just before the disk answers.
+        return self.patience_s <= min(silent_s, SILENT_S + (now - self.asked_at))
+
     def finish(self, read: Excerpts | Failure, now: float) -> None:
         deliver, self.deliver = self.deliver, None
         if deliver is not None:
@@ -148,7 +156,7 @@ class ColdQueue(Job):
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
             until: The read fails if the disk is silent for as long as from now until then, and for
-                SILENT_S at least.
+                SILENT_S at least. At most SILENT_S of that silence may lie before now.
             size_bytes: The total size of the blocks.
             heads: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
@@ -414,13 +422,14 @@ class ColdQueue(Job):
         self._wanted = deque()
         shed: list[_Wanted] = []
         for wanted in queued:
-            (shed if is_out or wanted.patience_s <= silent_s else self._wanted).append(wanted)
+            is_shed = is_out or wanted.is_out_of_patience(silent_s, now)
+            (shed if is_shed else self._wanted).append(wanted)
         for wanted in shed:
             self.waiting -= len(wanted.numbers)
             self.sheds += len(wanted.numbers)
             wanted.finish(_OUT if is_out else GIVEN_UP, now)
         for wanted in sent:
-            if wanted.patience_s <= silent_s:
+            if wanted.is_out_of_patience(silent_s, now):
                 wanted.finish(GIVEN_UP, now)
 
 

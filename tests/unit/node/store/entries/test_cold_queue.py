@@ -95,6 +95,26 @@ def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
     assert (world.answers[patient][2], world.get(0)) == (b"v", b"v")
 
 
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_patient_read_waits_although_the_disk_has_long_been_silent(
+    recovers: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DiskActivity, "has_last_copies", True)
+    world = on_disk(2)
+    world.hold_cold = True
+    world.send(Get((key(0),)), deadline=world.now + 1)
+    world.tick(9.0)
+
+    patient = world.send(Get((key(1),)), deadline=world.now + 15)
+    world.tick(5.0)
+    assert patient not in world.answers
+
+    if recovers:
+        world.release_cold(2)
+    world.tick(1.0)
+    assert world.answers[patient][1].sizes == ((1,) if recovers else (-1,))
+
+
 def test_a_fill_is_declined_and_not_retried_while_a_silent_disk_has_its_entry() -> None:
     world = on_disk(1)
     world.hold_cold = True
