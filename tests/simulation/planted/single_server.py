@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.simulation.checkers.durability import AWAITED
-from tests.simulation.worlds.single_server import NOT_SILENT, UNCHANGED
+from tests.simulation.worlds.single_server import IN_SERVICE, NOT_SILENT, UNCHANGED
 from tiercluster.node.control.loss_reports import LossReports
 from tiercluster.node.maintenance.arrears import Arrears
 from tiercluster.node.maintenance.restart import Shutdown
@@ -29,6 +29,12 @@ SINGLE_SERVER_BUGS = {
         5,
         UNCHANGED,
         "stop start fail wait wait",
+    ),
+    "a change voids the ledger of a slow disk": _bug(
+        set_to(LedgerWriter, "_has_last_copies_in_service", value=False),
+        0,
+        IN_SERVICE,
+        "fail change change wait crash",
     ),
     "arrears lose the deletes": _bug(
         wrapped(Arrears, "encode", _without_changes), 0, STALE, "fail change change stop"

@@ -68,6 +68,10 @@ class Cluster(World):
             self.wait(0.005)
         return results[0]
 
+    def begin(self, procedure: Procedure[None]) -> None:
+        """Start a client procedure, and do not wait for it."""
+        self._scripts.start(self.clients[0], procedure)
+
     def store(self, prefix: str, count: int, size: int, persist: bool = True) -> list[str]:
         keys = [f"{prefix}{number}" for number in range(count)]
         for key in keys:
@@ -139,7 +143,7 @@ class Cluster(World):
                 yield from self.api.set(key, b"new", None, persist=True)
 
         key = next(key for key in self.values if self.holders_of(key) == holding)
-        self._scripts.start(self.clients[0], script())
+        self.begin(script())
         return key
 
     def named(self, numbers: str) -> list[SimNode]:

@@ -33,9 +33,9 @@ def test_one_late_commit_does_not_take_the_disk_out(make: Make) -> None:
     cluster.nodes[0].disk.commit_s = inf
     cluster.store("late", 1, SMALL)
     cluster.wait(2 * SYNC_S)
-    cluster.delete("small0")  # does not wait for the disk any more
     cluster.store("meanwhile", 1, LARGE)
-    cluster.heal_disks("1")
+    cluster.loop.after(2 * SYNC_S, cluster.heal_disks, "1")
+    cluster.delete("small0")  # waits for the disk
     cluster.wait(2 * SYNC_S)
     assert not has_failed(cluster)
     cluster.crash("1")

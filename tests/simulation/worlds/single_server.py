@@ -1,7 +1,8 @@
 """A single server whose disk fails, and which is stopped, killed and started meanwhile.
 
 `checkers/durability.py` says which values must outlast that. This module adds that cached calls
-alone leave the ledger valid, and that the loss of a costly value is reported.
+alone leave the ledger valid, that changes do so too while the disk is in service, and that the loss
+of a costly value is reported.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from .world import World
 
 UNCHANGED = "recomputing is not changing"
+IN_SERVICE = "a disk in service keeps its ledger"
 NOT_SILENT = "no loss is silent"
 OPEN_S = 2.0  # instead of 60, for which a start waits for a disk that has begun to open
 LOOK_S = 0.02
@@ -161,12 +163,23 @@ class SingleServer:
 
     def _judge_ledger(self) -> None:
         (member,) = self._excuses.map.members
-        if self._plan.has_users or self._callers.may_change or not member.ledger_void_until:
+        if not member.ledger_void_until:
             return
-        if self._may_lack_index:  # then any key may have a row, so withdrawing a claim is a change
+        if self._excuses.may_lose_any(*min(self._costly.values())):  # it may have been given up
             return
-        if not self._excuses.may_lose_any(*min(self._costly.values())):  # or it was given up
-            raise Violation(UNCHANGED, f"the ledger is void up to map {member.ledger_void_until}")
+
+        text = f"the ledger is void up to map {member.ledger_void_until}"
+        if not self._has_disk_failed():
+            raise Violation(IN_SERVICE, text)
+        # Without the index, any key may have a row, so withdrawing a claim is a change.
+        if not (self._plan.has_users or self._callers.may_change or self._may_lack_index):
+            raise Violation(UNCHANGED, text)
+
+    def _has_disk_failed(self) -> bool:
+        """Return whether any map so far has shown the disk as out of service, or as failing."""
+        states = self._world.consensus.states
+        records = [m.tier(tiermap.Tier.COLD) for state in states for m in state.map.members]
+        return any(cold.suspect or cold.is_read_only or not cold.is_readable for cold in records)
 
     def _judge_loss(self, key: str) -> None:
         began, ended = self._costly[key]

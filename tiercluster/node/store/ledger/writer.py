@@ -14,6 +14,9 @@ disk is left behind:
 
 A map may also void the header of a disk that works, and a new ledger has none: both are CAUGHT_UP.
 `RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
+
+A ledger with last copies stays FAILING for as long as the map shows its disk in service. Answers
+that depend on it wait or fail meanwhile.
 """
 
 from __future__ import annotations
@@ -280,10 +283,10 @@ class LedgerWriter(Job):
         return is_out or self._is_bypassed or self._failures > 0 or self._table.former is not None
 
     def _should_bypass(self, now: float) -> bool:
-        """Return whether nothing should wait for the ledger, although its disk has not failed.
+        """Return whether to treat the ledger as failing, although its disk has not failed.
 
-        The ledger may be voided then, and a crash before the next commit would lose its values. So
-        if no other disk has them, an overdue commit is awaited while the disk is busy.
+        New persistent entries then stay in memory, where a crash would lose them. So if no other
+        disk would have them, an overdue commit is awaited while the disk is busy.
         """
         disk = self._queue.disk
         is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
@@ -298,8 +301,27 @@ class LedgerWriter(Job):
         """
         if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
+        if self._table.former is not None:
+            return self._claim.version
+        if self._has_last_copies_in_service:
+            return 0
         is_awaited = self._is_awaited_elsewhere or any(held.is_needed for held in self._held)
-        return self._claim.version if is_awaited or self._table.former else 0
+        return self._claim.version if is_awaited else 0
+
+    @property
+    def _has_last_copies_in_service(self) -> bool:
+        """Whether the disk may have last copies, and the map knows of no failure of it.
+
+        Voiding its ledger would risk all of those values to let one change through.
+        """
+        # It is not enough that this node has taken the disk out, as Raft's log may be on it too:
+        # 1. The disk hangs, and the node proposes TierFailed and VoidLedger. Neither is committed.
+        # 2. The change times out, and the operator kills the node.
+        # 3. The disk returns, and both commands take effect. All its values are lost for nothing.
+        record = self._store.tier_health.tiers[COLD].record
+        if record is None or not self._queue.disk.has_last_copies:
+            return False
+        return record.is_readable and not (record.suspect or record.is_read_only)
 
     @property
     def is_urgent(self) -> bool:

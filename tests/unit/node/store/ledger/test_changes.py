@@ -17,9 +17,10 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR, DiskActivity
 from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.operations.selectors import Selection
-from tiercluster.tiermap import Tier
+from tiercluster.tiermap import DiskReadOnly, Tier
 
 from .world import Node, store
 
@@ -36,6 +37,11 @@ CHANGES = {
     "namespace": ((DeletePrefix(K[:1], 0),), None),
 }
 BLIND = "set", "set-not-persistent", "prefix", "namespace"  # these need not read the entry
+FAILURES = {
+    "full": FailureKind.NO_SPACE,
+    "read-only": FailureKind.READ_ONLY,
+    "failing": FailureKind.IO_ERROR,
+}
 
 each_change = pytest.mark.parametrize("change", CHANGES)
 
@@ -71,16 +77,21 @@ def test_a_change_and_its_readers_wait_until_it_is_durable(node: Node, change: s
     assert after_crash(node) == left
 
 
+def stop_commits(node: Node, fault: str) -> None:
+    if fault == "hung":
+        node.hangs = (ColdCommit,)
+    node.disk.failing = FAILURES.get(fault)
+
+
 @each_change
 @pytest.mark.parametrize("fault", ["out", "hung", "full", "read-only"])
 @pytest.mark.slow_after_first
 def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
-    node: Node, change: str, fault: str
+    node: Node, change: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.has_quorum, node.hangs = False, (ColdCommit,) * (fault == "hung")
-    node.disk.failing = {"full": FailureKind.NO_SPACE, "read-only": FailureKind.READ_ONLY}.get(
-        fault
-    )
+    monkeypatch.setattr(DiskActivity, "has_last_copies", fault == "out")
+    node.has_quorum = False
+    stop_commits(node, fault)
     if fault == "out":
         node.fail(Tier.COLD)
     rid = node.send(*CHANGES[change][0])
@@ -90,6 +101,44 @@ def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
     node.wait(0.2)
     assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
     assert after_crash(node) is None
+
+
+@each_change
+@pytest.mark.parametrize("fault", ["hung", *FAILURES])
+@pytest.mark.slow_after_first
+def test_a_change_fails_rather_than_void_last_copies_that_the_map_shows_in_service(
+    node: Node, change: str, fault: str
+) -> None:
+    stop_commits(node, fault)
+    rid = node.send(*CHANGES[change][0])
+    node.wait(12.0)
+    assert (node.status(rid), node.count("ledger_void")) == (Status.UNKNOWN_OUTCOME, 0)
+    assert after_crash(node) == b"5"
+
+
+def test_last_copies_stay_valid_until_the_map_shows_that_their_disk_has_failed(node: Node) -> None:
+    node.hangs = (ColdCommit,)
+    node.send(*CHANGES["set"][0])
+    node.wait(LAST_COPY_FACTOR * HUNG_S + 1.0)
+    assert not node.core.engine.store.is_disk_readable
+
+    rid = node.send(*CHANGES["set"][0])
+    node.wait(1.0)
+    assert (node.status(rid), node.count("ledger_void")) == (None, 0)
+
+    node.fail(Tier.COLD)
+    node.wait(0.2)
+    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
+
+
+def test_last_copies_on_a_disk_that_the_map_shows_as_read_only_give_way_to_a_change(
+    node: Node,
+) -> None:
+    stop_commits(node, "read-only")
+    rid = node.send(*CHANGES["set"][0])
+    node.commit(DiskReadOnly, node="n1", incarnation=node.core.view.incarnation, is_read_only=True)
+    node.wait(0.5)
+    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
 
 
 @pytest.mark.slow_after_first
