@@ -31,6 +31,7 @@ from tiercluster.operations.operations import (
     Attachment,
     DeleteOp,
     Fetched,
+    FillOp,
     GetOp,
     Incr,
     IncrOp,
@@ -575,7 +576,7 @@ class Api:
         entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
         if entries is None:
             return False
-        return (yield from self._put_encoded(encoded_key, *entries[0], ttl, is_fill=False))
+        return (yield from self._put_encoded(encoded_key, *entries[0], ttl))
 
     def _entries_to_overwrite(
         self,
@@ -602,14 +603,8 @@ class Api:
         yield from self.delete_many(keys)
         return None
 
-    def put(
-        self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata, *, is_fill: bool = False
-    ) -> Procedure[bool]:
-        """Serialize and store a value, and return whether it was stored.
-
-        Pass ``is_fill`` if the write follows a miss: a failure then leaves no old value to
-        invalidate.
-        """
+    def put(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
+        """Serialize and store a value, and return whether it was stored."""
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
         if metadata is NO_METADATA and type(data) is bytes and len(data) <= self.store.file_bytes:
@@ -618,40 +613,25 @@ class Api:
             try:
                 data, flags = yield from self.prepare(data, flags, metadata)
             except TierclusterError as error:
-                self.unconfirmed.add_pending(error, () if is_fill else (encoded_key,))
+                self.unconfirmed.add_pending(error, (encoded_key,))
                 raise
-        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=is_fill))
+        return (yield from self._put_encoded(encoded_key, data, flags, ttl))
 
     def _put_encoded(
-        self,
-        encoded_key: bytes,
-        data: bytes | Large,
-        flags: int,
-        ttl: TTL | Default,
-        *,
-        is_fill: bool,
+        self, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL | Default
     ) -> Procedure[bool]:
         if isinstance(data, Large):
-            ttl_s = self.ttl_of(ttl)
-            return (yield from self.put_large(encoded_key, data, flags, ttl_s, is_fill=is_fill))
+            return (yield from self.put_large(encoded_key, data, flags, self.ttl_of(ttl)))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
-        operation.is_fill = is_fill
         try:  # `Unconfirmed.invalidating`, inlined to save a generator
             yield operation
         except TierclusterError as error:
-            if not is_fill:
-                self.unconfirmed.add_pending(error, operation.keys)
+            self.unconfirmed.add_pending(error, operation.keys)
             raise
         return operation.versions[0] != 0
 
     def put_large(
-        self,
-        encoded_key: bytes,
-        value: Large,
-        flags: int,
-        ttl_s: float | None,
-        *,
-        is_fill: bool = False,
+        self, encoded_key: bytes, value: Large, flags: int, ttl_s: float | None
     ) -> Procedure[bool]:
         """Store a large value, and return whether the store has kept all of it.
 
@@ -663,35 +643,24 @@ class Api:
             value: The serialized value.
             flags: The flags for the manifest's entry, as returned by `entry`.
             ttl_s: The time to live, or None for no expiry.
-            is_fill: The write follows a miss, so a failure need not invalidate an old value.
         """
-        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags, is_fill=is_fill)
+        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
         try:
             try:
                 return bool((yield from self.store.store_large(encoded_key, value, commit)))
             except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
-                # A fill may have missed only because the disk with a valid value is offline.
-                if not is_fill:
-                    yield DeleteOp((encoded_key,))
+                yield DeleteOp((encoded_key,))
                 return False
         except TierclusterError as error:
-            if not is_fill:
-                self.unconfirmed.add_pending(error, (encoded_key,))
+            self.unconfirmed.add_pending(error, (encoded_key,))
             raise
 
     def put_entry(
-        self,
-        encoded_key: bytes,
-        ttl_s: float | None,
-        flags: int,
-        data: bytes,
-        *,
-        is_fill: bool = False,
+        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
     ) -> Procedure[int]:
         """Store an entry unconditionally, and return its version; 0 if no tier had room."""
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), ttl_s)
-        operation.is_fill = is_fill
         yield operation
         return operation.versions[0]
 
@@ -1003,9 +972,54 @@ class Api:
         return self.or_recompute(self.lookup(encoded_key, fetch))
 
     def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
-        """Cache a value that was computed after a miss; True if it was stored."""
-        put = self.put(key, value, ttl, metadata, is_fill=True)
-        return self.best_effort(put, fallback=False)
+        """Cache a value that was computed after a miss, and return whether the key now has one.
+
+        A value that another caller has stored meanwhile is kept. Overwriting it would be a change,
+        which has to wait for the disk, and invalidates the whole ledger of a disk that has failed.
+        Only an entry that reads as a miss is replaced, such as one with an invalidated tag.
+
+        Unlike a failed `put`, a failed fill leaves no old value to invalidate.
+        """
+        encoded_key = self.space.encode_key(key)
+        data, flags = self.values.encode(value, encoded_key)
+        data, flags = yield from self.prepare(data, flags, metadata)
+        write = functools.partial(_fill_entry, encoded_key, self.ttl_of(ttl), flags)
+
+        # The key is usually still absent. Only an upload costs enough to check that first.
+        if not isinstance(data, Large) and (version := (yield from write(None, data))):
+            return version != UNSTORED
+
+        read = GetOp((encoded_key,), meta=True)
+        read.is_transfer = isinstance(data, Large)
+        yield read
+        old_entry = read.found(0)
+        if old_entry is not None and (yield from self._is_hit(read)):
+            return True
+
+        def commit(entry: bytes) -> Procedure[int]:
+            version = 0
+            if old_entry is not None:
+                version = yield from write(old_entry.version, entry)
+            if not version:  # the old entry may have expired since it was read
+                version = yield from write(None, entry)
+            return 0 if version == UNSTORED else version
+
+        if not isinstance(data, Large):
+            return bool((yield from commit(data)))
+        try:
+            return bool((yield from self.store.store_large(encoded_key, data, commit)))
+        except NotKept as error:
+            self.swallowed.note(error, "the value was not stored")
+            return False
+
+    def _is_hit(self, read: GetOp) -> Procedure[bool]:
+        """Return whether a completed read of one key has found a value that this client can use."""
+        try:
+            yield from self.unseal(read)
+            read.value(self.values, None)
+        except SerializationError:
+            return False
+        return read.datas[0] is not None
 
     # --- errors that the caller does not see ------------------------------------------------------
 
@@ -1100,6 +1114,20 @@ def _store_if(
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)
+    return operation.versions[0]
+
+
+def _fill_entry(
+    encoded_key: bytes, ttl_s: float | None, flags: int, replaced: int | None, data: bytes
+) -> Procedure[int]:
+    """Store a computed entry in place of the version ``replaced``, or of no entry if that is None.
+
+    Returns:
+        The new version, 0 if the key has another entry, or UNSTORED if the store has declined it.
+    """
+    mode = Mode.ADD if replaced is None else Mode.CAS
+    operation = FillOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, replaced or 0)
+    yield operation
     return operation.versions[0]
 
 

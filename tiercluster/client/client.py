@@ -529,6 +529,8 @@ class Client(Handle[Connection]):
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
+        If another caller stores a value during the computation, the cache keeps that value.
+
         Args:
             key: The cache key.
             default: The value to store on a miss, or a function without arguments that computes it.

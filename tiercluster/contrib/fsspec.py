@@ -195,8 +195,11 @@ class TierclusterFileSystem(ChainedFileSystem):
 
         for gap in [list(group) for missing, group in groupby(numbers, is_missing) if missing]:
             for number, block in zip(gap, self._fetch(path, version, gap), strict=True):
+                # A fill would keep a readable value that is not this block.
+                store = api.put if keys[number] in found else api.fill
                 found[keys[number]] = block
-                run(api.fill(keys[number], block, DEFAULT, NO_METADATA))
+                storing = store(keys[number], block, DEFAULT, NO_METADATA)
+                run(api.best_effort(storing, fallback=False))
         return [found[key] for key in keys.values()]
 
     def _fetch(self, path: str, version: Version, gap: Sequence[int]) -> list[bytes]:

@@ -291,6 +291,12 @@ class OnceStoreOp(StoreOp):
     is_set = False
 
 
+class FillOp(OnceStoreOp):
+    """A conditional write of a value that was computed after a miss. The store may decline it."""
+
+    is_fill = True
+
+
 class _FlagsOp(Operation):
     is_write = True
 

@@ -13,6 +13,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog
+from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Compute, Procedure
 
@@ -32,7 +33,7 @@ def is_local(step: object) -> bool:
     """Return whether a step is work of the client alone, as opposed to a request or a transfer."""
     if not isinstance(step, Compute):
         return False
-    return getattr(step.function, "func", None) is not transfer._run_together
+    return getattr(step.function, "func", None) not in (transfer._run_together, transfer._wait_for)
 
 
 class Caller:
@@ -41,6 +42,7 @@ class Caller:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.runs = 0
+        self.while_computing: Callable[[], None] | None = None  # called in the next computation
 
     def function(self, ttl: float | None = None, **options: Any) -> CachedCalls:
         caching = Caching(ttl, "result:{size}", persist=True, **USUAL | options)
@@ -76,6 +78,9 @@ class Caller:
             except StopIteration as stop:
                 return stop.value
             self.runs += type(step) is Compute
+            if type(step) is Compute and self.while_computing is not None:
+                interruption, self.while_computing = self.while_computing, None
+                interruption()
             try:
                 answer = step.function() if is_local(step) else (yield step)
             except TierclusterError as error:
@@ -131,6 +136,31 @@ def test_a_call_and_a_crash_during_an_outage_lose_nothing(
     judge(cluster)
     CALLS[call](caller)
     assert caller.runs == 2
+
+
+@pytest.mark.parametrize("fault", ["eio", "enospc", "hang"])
+@pytest.mark.parametrize("call", [call for call in CALLS if "lock" not in call])
+def test_the_loser_of_a_race_and_a_crash_during_an_outage_lose_nothing(
+    make_caller: MakeCaller, call: str, fault: str
+) -> None:
+    loser = make_caller(1)
+    cluster = loser.cluster
+    winner = Caller(cluster)
+
+    def win_and_fail() -> None:
+        CALLS[call](winner)
+        cluster.wait(1.0)
+        cluster.nodes[0].disk.plan = FaultPlan(fault)
+
+    loser.while_computing = win_and_fail
+    CALLS[call](loser)
+    cluster.wait(LAST_COPY_FACTOR * HUNG_S + 2.0 if fault == "hang" else 2.0)
+    CALLS[call](winner)
+    cluster.nodes[0].crash()
+    cluster.heal_disks("1")
+    cluster.nodes[0].start()
+    cluster.get_well()
+    judge(cluster)
 
 
 @pytest.mark.parametrize("call", ["cached", "large", "get_or_set"])

@@ -18,7 +18,7 @@ from tiercluster.memoize.calls.single_flight import (
     SINGLE_FLIGHT_LOCK_S,
     get_or_set,
 )
-from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
+from tiercluster.operations.operations import DeleteOp, FillOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure
 
 
@@ -187,7 +187,7 @@ def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_err
     def failover() -> Procedure[None]:
         """Of the value's owner: that of the lock answers."""
         yield Pause(11.0)
-        memory.silent_kinds = (GetOp, StoreOp)
+        memory.silent_kinds = (GetOp, FillOp)
         yield Pause(4.0)
         memory.silent_kinds = ()
 
@@ -201,7 +201,7 @@ def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_err
 def test_a_holder_does_not_try_for_ever_to_store_its_value(
     memory: Memory, takes_s: float, tries_s: float
 ) -> None:
-    memory.silent_kinds, began = (StoreOp,), memory.now
+    memory.silent_kinds, began = (FillOp,), memory.now
     [outcome] = memory.run_all(callers(1, Takes(takes_s, "made")), timeout=0.1)
     assert outcome.result == "made"
     assert outcome.at - began == pytest.approx(takes_s + tries_s, abs=1.0)
@@ -213,7 +213,7 @@ def test_a_holder_that_stores_again_does_not_undo_a_newer_write(memory: Memory) 
         memory.silent_kinds = ()
         yield from memory.api.set("k", "newer", None)
 
-    memory.silent_kinds = (StoreOp,)
+    memory.silent_kinds = (FillOp,)
     memory.run_all([*callers(1, Takes(5.0, "made")), writer()])
     assert memory.run(memory.api.get("k", None)) == "newer"
 

@@ -716,7 +716,7 @@ class Store(Fields):
         ttls: One TTL for all keys, or one per key; None for no expiry.
         versions: The expected version of each key; only for CAS.
         is_fill: The write only caches what a caller has computed, and invalidates nothing. So the
-            owner may decline it, and keep the old entry.
+            owner may decline it, and keep the old entry. It has no effect on a SET.
     """
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]

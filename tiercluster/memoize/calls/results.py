@@ -301,7 +301,7 @@ class Load:
         writer = _Writer(self._api, explainer, self._results.keys.scheme.symbols(call), self._ttl_s)
         outcomes = {}
         try:
-            yield from self._turn.retrying(self._api, lambda _: writer.now(writes), metadata.cost_s)
+            yield from self._turn.retrying(self._api, lambda: writer.now(writes), metadata.cost_s)
         except TierclusterError as error:
             for encoded, write in zip(ready, writes, strict=True):
                 if not write.entry.claim.is_taken:  # its owner has answered

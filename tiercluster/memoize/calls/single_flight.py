@@ -183,10 +183,8 @@ class Turn:
         if self.hold is not None:
             self.hold.give_up()
 
-    def retrying(
-        self, api: Api, store: Callable[[bool], Procedure[T]], cost_s: float
-    ) -> Procedure[T]:
-        """Run ``store``, which is told whether this is a retry.
+    def retrying(self, api: Api, store: Callable[[], Procedure[T]], cost_s: float) -> Procedure[T]:
+        """Run ``store``, which must not overwrite a newer value if it is run again.
 
         If callers may be waiting for the value, retry the write through a failover; otherwise each
         of them would recompute.
@@ -200,7 +198,7 @@ class Turn:
         until = inf
         while True:
             try:
-                return (yield from store(until < inf))
+                return (yield from store())
             except (Unavailable, DeadlineExceeded) as error:
                 api.gate.note(error)
                 until = min(until, monotonic() + timeout_s)
@@ -311,23 +309,14 @@ class ValueLoader:
         if prepared is None:
             return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began
-        store = partial(self._store, value, prepared[0]._replace(cost_s=cost_s))
+        metadata = prepared[0]._replace(cost_s=cost_s)
+        store = partial(self.api.fill, self._key, value, self._ttl_s, metadata)
         storing = turn.retrying(self.api, store, cost_s)
         is_stored = yield from self.api.best_effort(storing, fallback=False)
         return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
 
     def can_prepare(self) -> Procedure[bool]:
         return (yield from Turn().read_tokens(self.api, [self._tags], self._given)) is not None
-
-    def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
-        """Try once to store the value, and return whether the key now has one.
-
-        A retry does not overwrite an existing value, which is either our earlier write or a newer
-        one.
-        """
-        if is_retry and (yield from self.api.exists(self._key)):
-            return True
-        return (yield from self.api.put(self._key, value, self._ttl_s, metadata, is_fill=True))
 
 
 def load_missing(

@@ -382,9 +382,7 @@ class Verbs:
         """Execute a SET, ADD, REPLACE or CAS, whose values are concatenated in ``body``."""
         if self.is_disk_behind(slots):
             return DISK_BEHIND
-        # A fill first reads the row that it would replace. Its caller may have missed because of a
-        # fault that has not taken the disk out yet, and the fill must then wait for that verdict.
-        if args.mode == _SET and not (args.is_fill and self._may_replace_row(args.keys, slots)):
+        if args.mode == _SET:
             batch = self._batch_of(args, slots, body, now)
             return self._write(batch, _stored, origin, now)
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
@@ -405,9 +403,6 @@ class Verbs:
         # which the client's cached functions would not even use the results in memory.
         is_blind = args.is_fill and self._tiering.is_disk_silent
         return self._change(keys, change, origin, now, heads=not moves_up, is_blind=is_blind)
-
-    def _may_replace_row(self, keys: Sequence[bytes], slots: Sequence[int]) -> bool:
-        return any(map(self._store.ledger_index.may_have, keys, slots))
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Return whether writes to these slots must be refused until a disk catches up.
@@ -441,13 +436,12 @@ class Verbs:
         """Write the entries whose condition holds for ``found``."""
         allowed = []
         of_all = [NOT_STORED] * len(found)
-        unstored = NOT_STORED if args.mode == _SET else UNSTORED
         for at, old in enumerate(found):
             key = batch.keys[at]
             if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
             if args.is_fill and (old is _UNREAD or self.declines_fill(key, batch.slots[at])):
-                of_all[at] = unstored
+                of_all[at] = UNSTORED
             elif _is_allowed(args, at, old):
                 allowed.append(at)
             elif old is None:
@@ -456,7 +450,7 @@ class Verbs:
 
         def answer(versions: Sequence[int]) -> Answer:
             for at, version in zip(allowed, versions, strict=True):
-                of_all[at] = version or unstored
+                of_all[at] = version or UNSTORED
             return _stored(of_all)
 
         if not allowed:
@@ -885,8 +879,6 @@ def _stored(versions: Sequence[int]) -> Answer:
 
 def _is_allowed(args: Store, index: int, found: Found | None) -> bool:
     match args.mode:
-        case Mode.SET:
-            return True
         case Mode.ADD:
             return found is None
         case Mode.REPLACE:

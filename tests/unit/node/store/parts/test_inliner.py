@@ -146,7 +146,7 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
     make: Make, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     def fill(key: str) -> bool:
-        return bool(one.run(one.api.put(key, 1, None, NO_METADATA, is_fill=True)))
+        return bool(one.run(one.api.fill(key, 1, None, NO_METADATA)))
 
     def give_up(step: Any) -> None:
         if is_read(step):
@@ -167,6 +167,7 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
         assert fill("small") is (fault == "error")  # a silent disk cannot change its rows either
     if fault == "error":  # the hung read never ends
         assert one.get("k") == VALUE
+        one.before = lambda step: None
         assert fill("k")
 
 
