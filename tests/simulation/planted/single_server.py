@@ -32,7 +32,7 @@ SINGLE_SERVER_BUGS = {
     ),
     "a change voids the ledger of a slow disk": _bug(
         set_to(LedgerWriter, "_has_last_copies_in_service", value=False),
-        0,
+        16,
         IN_SERVICE,
         "fail change change wait crash",
     ),
