@@ -7,6 +7,7 @@ import os
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import zmq
@@ -26,8 +27,8 @@ from tiercluster.values.serialization import Large, Metadata
 
 from . import scans
 from .large.download import Download
-from .large.transfer import Access, Transfer
-from .large.upload import Upload, in_haste, store
+from .large.transfer import Access, Transfer, UploadQueue
+from .large.upload import Upload, store
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
 from .protocol.routing import Router
@@ -77,7 +78,8 @@ class ClusterStore(Store):
         self.seeds = seeds
         self.keys = keys
         self.access = Access(timeout, is_proxied=bool(proxy_of(seeds)))
-        self._hasty_access = in_haste(self.access)
+        # Values that also fit an entry do not queue behind the uploads of huge values.
+        self._medium_access = replace(self.access, uploads=UploadQueue())
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
         self.inline_bytes = bytes_of(INLINED_PIECES)  # these bypass the disk cache, as entries do
@@ -246,7 +248,8 @@ class ClusterStore(Store):
         return least_s > FAR_S and not any(link.path.is_near for link in links)
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        return store(self._hasty_access if value.may_be_entry else self.access, key, value, commit)
+        access = self._medium_access if value.may_be_entry else self.access
+        return store(access, key, value, commit)
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload:
         return Upload(self.access, key, metadata, MAX_PAUSE_S)

@@ -42,8 +42,8 @@ ONE_DISK_LOST = {
 
 
 def _named_after_its_key(original: Any) -> Any:
-    def begin(self: Any, access: Any, encoded_key: bytes, *rest: Any) -> None:
-        original(self, access, encoded_key, *rest)
+    def begin(self: Any, access: Any, encoded_key: bytes, *rest: Any, **options: Any) -> None:
+        original(self, access, encoded_key, *rest, **options)
         self._id = xxh3_128_digest(encoded_key)
         self._lease = lease_key(self._id, self._key)
 

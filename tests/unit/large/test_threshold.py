@@ -14,11 +14,14 @@ from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_
 from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
-from tiercluster.cluster.large.upload import COPIED_POLL_S, DISK_WAIT_S
+from tiercluster.cluster.large.upload import COPIED_POLL_S
 from tiercluster.cluster.protocol.round_trip import RoundTrip
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import PROOF_S
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.node.common.failures import FailureKind
 from tiercluster.operations.operations import GetOp, Operation, Path
 from tiercluster.operations.steps import Pause
 
@@ -137,19 +140,38 @@ def test_a_busy_disk_holds_up_one_value_and_is_tried_again_later(node: Nodes) ->
         for _ in range(3):
             assert not is_set_as_file(node)
     waited_s = sum(step.seconds for step in node.steps if isinstance(step, Pause))
-    assert waited_s == pytest.approx(DISK_WAIT_S, abs=0.1)
+    assert waited_s == pytest.approx(PROOF_S, abs=0.1)
     node.wait(STALLED_S + 0.1)
     assert is_set_as_file(node)
 
 
-def test_one_silent_disk_of_three_holds_up_only_one_value(node: Nodes, make: Make) -> None:
+def test_one_failing_disk_of_three_holds_up_only_one_value(node: Nodes, make: Make) -> None:
+    three = make()
+    owner = Router(three.cluster.map).owner_of(three.api.space.encode_key("k"))
+    three.cluster[owner].cold.failing = FailureKind.IO_ERROR
+    assert [is_set_as_file(three), is_set_as_file(three)] == [False, False]
+    assert len(three.sent_parts()) == 1
+
+
+def test_another_disk_takes_the_value_if_one_node_of_three_is_silent(
+    node: Nodes, make: Make
+) -> None:
     def time_out() -> None:
         raise DeadlineExceeded("silent")
 
     three = make()
     three.once_before(is_write, time_out)
-    assert [is_set_as_file(three), is_set_as_file(three)] == [False, False]
-    assert len(three.sent_parts()) == 1
+    assert is_set_as_file(three)
+    assert len(three.having(three.sent_parts()[0])) == 2
+
+
+@pytest.mark.parametrize("requests_before", range(3))
+def test_a_medium_value_waits_its_whole_timeout_for_a_node_that_pauses(
+    node: Nodes, requests_before: int
+) -> None:
+    node.api = calls(timeout=30)
+    node.once_before(lambda _: True, lambda: node.wait(1.5), skip=requests_before)
+    assert is_set_as_file(node)
 
 
 def test_a_medium_value_does_not_wait_for_the_uploads_of_huge_values(node: Nodes) -> None:

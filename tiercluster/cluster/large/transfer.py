@@ -10,7 +10,8 @@ timeout without progress or a sign of life. Only unanswered requests, channels a
 time up, so a client that is short of CPU time does not take its own delays for an outage.
 
 A member whose queue stands still is left quickly the first time. After that, or if there is no
-other, the transfer waits while that member's disk works.
+other, the transfer waits while that member's disk works. The upload of a value that also fits an
+entry never waits like this, since memory can take the value.
 """
 
 from __future__ import annotations
@@ -36,11 +37,12 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import PROOF_S
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.operations.interface import Stalled
+from tiercluster.operations.interface import NotKept, Stalled
 from tiercluster.operations.operations import NEAR, Path
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import ChannelWork, Pause, Procedure
@@ -80,6 +82,10 @@ def _as_stalled(error: TierclusterError) -> TierclusterError:
 @lru_cache(1)
 def _placement_of(router: Router) -> Placement:
     return Placement(router.tier_map)
+
+
+class DiskTooSlow(NotKept):
+    """An upload has not waited for a slow or failing disk, because the value also fits an entry."""
 
 
 class DiskSizes:
@@ -148,12 +154,10 @@ class Access:
         timeout: The seconds without progress after which a transfer fails.
         is_proxied: The client uses a proxy. It then opens no extra TCP connections for transfers,
             because they would only share the proxy's connection.
-        is_hasty: Give up at a member's first failure, and wait no longer for one that is busy.
     """
 
     timeout: float
     is_proxied: bool = False
-    is_hasty: bool = False
     channels: IdleChannels[Channel] = field(
         default_factory=lambda: IdleChannels(methodcaller("close"))
     )
@@ -224,15 +228,22 @@ class Job:
 class Transfer:
     """The state of one upload or download: its timeout, its tier map and the members' failures.
 
-    ``router`` is the routing table that the call's latest operation used.
+    Args:
+        access: The client's settings and shared state.
+        router: The routing table that the call's latest operation used.
+        may_be_entry: The value can be stored as an entry instead. The methods then raise
+            `DiskTooSlow` where they would otherwise wait for a disk.
 
     Attributes:
         is_patient: Members are asked to wait for their disks, since turning to another is no use.
     """
 
-    def __init__(self, access: Access, router: Router | None) -> None:
+    def __init__(
+        self, access: Access, router: Router | None, *, may_be_entry: bool = False
+    ) -> None:
         assert router is not None
         self._access = access
+        self._may_be_entry = may_be_entry
         self.placement = _placement_of(router)
         self._failures = Counter[str]()
         self.is_patient = len(self.placement.up) == 1
@@ -251,6 +262,7 @@ class Transfer:
         """Restart the timeout."""
         self._progress_at = monotonic()
         self._pause_s = 0.0
+        self._busy_since: float | None = None
         self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
         self._left_s = self._access.timeout
 
@@ -259,12 +271,24 @@ class Transfer:
         overdue_s = max(monotonic() - self._progress_at - MAX_QUEUED_S, 0.0)
         self._left_s = max(self._left_s, self._access.timeout - overdue_s)
 
+    def _note_busy(self, node: str) -> None:
+        """Record that a member has deferred the upload of a value that also fits an entry."""
+        now = monotonic()
+        if self._busy_since is None:
+            self._busy_since = now
+        elif now >= self._busy_since + PROOF_S:
+            raise DiskTooSlow(f"the disk of {node} is busy")
+
     def note_failure(self, node: str, error: TierclusterError) -> None:
-        if self._access.is_hasty:
-            raise error
         self._failures[node] += 1
         self.is_patient = True
         self._error = error
+
+    def _note_disk_failure(self, node: str, error: TierclusterError) -> None:
+        """Record that a member which answers requests has failed to move the bytes."""
+        self.note_failure(node, error)
+        if self._may_be_entry:
+            raise DiskTooSlow(str(error))
 
     def next_round(self) -> Procedure[None]:
         """Back off before another attempt, unless the previous attempt has made progress.
@@ -284,7 +308,7 @@ class Transfer:
         If the previous member was silent too, the cause is more likely a busy host than a fault.
         """
         timeout = self._access.timeout
-        is_only_choice = len(self.placement.up) == 1 or self._access.is_hasty
+        is_only_choice = len(self.placement.up) == 1
         if is_only_choice or self.has_failed(node) or self._unanswered_s:
             return max(timeout - self._unanswered_s, 0.0)
         return min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
@@ -397,7 +421,7 @@ class Transfer:
         fields = replace(
             fields,
             channel=idle.name if idle else b"",
-            is_patient=self.is_patient and not self._access.is_hasty,
+            is_patient=self.is_patient and not self._may_be_entry,
         )
         ask = PartOp(node, fields, body)
         if not (yield from self._ask(ask)):
@@ -410,12 +434,16 @@ class Transfer:
             channels.add((process(), node), idle, began)
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
+
         if answer.state == PartState.QUEUED:
             self._left_s = self._access.timeout
-        elif answer.state == PartState.BUSY and not self._access.is_hasty:
+        elif answer.state == PartState.BUSY:
             self._note_queued()
+            if self._may_be_entry:
+                self._note_busy(node)
         elif answer.state == PartState.FAILED:
-            self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
+            error = Unavailable(f"the disk of {node} is failing or overloaded")
+            self._note_disk_failure(node, error)
         return answer, ask.body
 
     # --- channels ---------------------------------------------------------------------------------
@@ -429,7 +457,10 @@ class Transfer:
         member = self.placement.map.member(node)
         if ticket and member is not None:
             path = self._paths[node]
-            timeouts = Timeouts(self._patience_s(node), self._access.timeout, path.slack_s)
+            idle_s = self._patience_s(node)
+            if self._may_be_entry:
+                idle_s = min(self._access.timeout, PROOF_S)
+            timeouts = Timeouts(idle_s, self._access.timeout, path.slack_s)
             address = path.endpoint or member.address
             reused = self._reused.pop(ticket, None)
             return Job(node, address, read_ticket(ticket), timeouts, work, reused)
@@ -478,7 +509,8 @@ class Transfer:
             elif is_late:
                 self._note_queued()
             kind = DeadlineExceeded if is_late else Unavailable
-            self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
+            error = kind(f"a transfer with {job.node} failed: {job.error}")
+            self._note_disk_failure(job.node, error)
         elif job.channel is not None:
             self._access.channels.add((process(), job.node), job.channel, now)
 

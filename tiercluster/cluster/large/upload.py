@@ -20,7 +20,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import accumulate, chain, islice
 
 from tiercluster.cluster.protocol.messages import (
@@ -64,11 +64,10 @@ from tiercluster.values.serialization import (
 )
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, PartOp, Transfer, UploadQueue
+from .transfer import MAX_CHANNELS, Access, DiskSizes, DiskTooSlow, Job, PartOp, Transfer
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
-DISK_WAIT_S = 0.5  # the timeout for disks if the value could be stored as an entry instead
 CHEAP_S = 1.0  # a cached function that takes less does not wait for a saturated disk
 MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
 BRIEF_PIECES = 2  # a near writer has sent this much long before its lease needs a renewal
@@ -85,15 +84,6 @@ NOT_WORTH = "the disk is full of values that would take much longer to compute a
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
 
-def in_haste(access: Access) -> Access:
-    """Return the access for values that may be entries instead.
-
-    These wait neither long for a disk, nor behind the uploads of huge values.
-    """
-    timeout = min(access.timeout, DISK_WAIT_S)
-    return replace(access, timeout=timeout, is_hasty=True, uploads=UploadQueue())
-
-
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     """Upload a large value as files, and return the version that ``commit`` returns.
 
@@ -104,32 +94,19 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
 
 
 def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-    upload = Upload(access, encoded_key, value.metadata)
+    upload = Upload(access, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
     try:
-        if value.may_be_entry:
-            yield from _send_unless_slow(access, upload, value)
-        else:
-            yield from upload.send(value.buffers, is_all=True)
+        if value.may_be_entry and access.uploads.has_stalled:
+            raise NotKept(NO_DISK)
+        yield from upload.send(value.buffers, is_all=True)
         return (yield from upload.finish(value.flags, commit))
-    except (NotKept, ValueTooLarge):
+    except (NotKept, ValueTooLarge) as error:
+        if isinstance(error, DiskTooSlow):
+            access.uploads.note_stall()
         # Some values go to files only for speed, and fit an ordinary entry as well.
         if (entry := in_one_entry(value)) is None:
             raise
     return (yield from commit(entry))
-
-
-def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure[None]:
-    """Upload the value, raising `NotKept` if a disk or its node is slow, or lately was."""
-    if access.uploads.has_stalled:
-        raise NotKept(NO_DISK)
-    yield from upload.expect(value.size_bytes)
-    try:
-        yield from upload.send(value.buffers, is_all=True)
-    except NotKept:  # a prompt refusal, not a stall
-        raise
-    except (Unavailable, DeadlineExceeded) as error:
-        access.uploads.note_stall()
-        raise NotKept(str(error)) from error
 
 
 class _Content:
@@ -186,6 +163,8 @@ class Upload:
     """The upload of one large value to the cluster.
 
     ``pause_s`` is the longest time that the caller may take between two method calls.
+    ``may_be_entry`` says that the caller can store the value as an entry instead, so that a slow
+    disk is not worth waiting for.
 
     The methods raise ValueTooLarge if the cluster's disks are too small, and `NotKept` if the disks
     have not kept all parts. After any error the upload cannot be continued.
@@ -194,9 +173,16 @@ class Upload:
     _transfer: Transfer  # set once the upload has begun
 
     def __init__(
-        self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
+        self,
+        access: Access,
+        encoded_key: bytes,
+        metadata: Metadata,
+        pause_s: float = 0.0,
+        *,
+        may_be_entry: bool = False,
     ) -> None:
         self._access = access
+        self._may_be_entry = may_be_entry
         self._key = encoded_key
         self._metadata = metadata
         self._id = value_id(encoded_key, os.urandom(ID_BYTES))
@@ -279,9 +265,9 @@ class Upload:
             known.is_transfer = True
             yield known
             self._disks = _Disks(known, self._access.disk_sizes)
-            self._transfer = Transfer(self._access, known.router)
-            # Only a near writer is hasty, so its slow answers are those of a busy node.
-            self._is_far = known.path.slack_s > 0 and not self._access.is_hasty
+            self._transfer = Transfer(self._access, known.router, may_be_entry=self._may_be_entry)
+            # A far writer would have chosen the entry, so slow answers then come from a busy node.
+            self._is_far = known.path.slack_s > 0 and not self._may_be_entry
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
@@ -422,7 +408,7 @@ class Upload:
                     jobs.append((job, outgoing))
             if any(self._transfer.via(node) is Via.RELAY for node in nodes):
                 break  # relay one part at a time, or the reservations of waiting parts would expire
-        is_brief = self._access.is_hasty and self.size_bytes <= bytes_of(BRIEF_PIECES)
+        is_brief = self._may_be_entry and self.size_bytes <= bytes_of(BRIEF_PIECES)
         yield from self._transfer.run([job for job, _ in jobs], self._while_sending, is_brief)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
@@ -468,7 +454,7 @@ class Upload:
             lease_s=0.0 if self._has_lease_entry else self._lease_s,
             is_cheap=is_dispensable and 0 < metadata.cost_s < CHEAP_S,
         )
-        is_impatient = not (self._transfer.is_patient or self._access.is_hasty)
+        is_impatient = not (self._transfer.is_patient or self._may_be_entry)
         answer, _ = yield from self._transfer.move(node, fields, body)
         outgoing.may_wait |= is_impatient and answer.state == PartState.NO_DISK
         if answer.state == PartState.READY and via is Via.CHANNEL:
