@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 
@@ -26,8 +27,16 @@ from tiercluster.errors import (
     TierclusterError,
 )
 from tiercluster.operations.interface import Store
-from tiercluster.operations.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
-from tiercluster.operations.steps import Pause, Procedure, with_deadline
+from tiercluster.operations.operations import (
+    DeleteOp,
+    GetOp,
+    Operation,
+    Patience,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.operations.steps import Pause, Procedure, intercepted, with_deadline
 from tiercluster.values.keys import namespace_of
 
 N = TypeVar("N", bound=Hashable)
@@ -182,9 +191,9 @@ class Unconfirmed:
         # 3. The answer arrives here. Nothing is pending, so the old value would be returned.
         hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
         if hidden and operation.is_write:
-            yield from self._flush_pending(
-                [operation.keys[index] for index in hidden], operation.until
-            )
+            keys = [operation.keys[index] for index in hidden]
+            flush = self._flush_pending(keys, operation.until)
+            yield from intercepted(flush, Operation, partial(_with_patience, operation.patience))
         try:
             yield operation
         finally:
@@ -300,6 +309,11 @@ class Unconfirmed:
                     self._sweeps.pop(name, None)
                     self._groups.pop(name, None)
                     del self.pending[name]
+
+
+def _with_patience(patience: Patience, operation: Operation) -> Procedure[None]:
+    operation.patience = patience
+    yield operation
 
 
 def _group_of(key: bytes) -> tuple[bytes]:

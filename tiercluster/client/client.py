@@ -102,7 +102,9 @@ class Client(Handle[Connection]):
             ``"raise"``, all calls raise, after waiting out their ``timeout`` for nodes to return.
             ``"miss"`` is like ``"compute"``, but reads return their default and writes return
             False; a failed delete or overwrite is retried in the background, as a delete, until it
-            is confirmed.
+            is confirmed. With ``"miss"``, only cached functions and `get_or_set` wait beyond
+            ``timeout`` for a busy disk, and other calls give up on a large value that moves by
+            less than 1 MiB per ``timeout``.
         disk_cache: A directory on a local disk, in which to keep copies of the values above 4 MiB
             that are read. Later reads ask the cluster only whether the copy is current, and map it.
             All processes of a user can share the directory. If it fails, reads go to the cluster.

@@ -60,10 +60,10 @@ H = TypeVar("H", bound="Handle[Any]")
 # In a local cache, a larger value is always a file; for smaller ones see `Store.prefers_file`.
 MAX_LOCAL_ENTRY_BYTES = 2**20
 
-# Whether plain calls wait for unreachable nodes. An error may end a job, so it is raised only after
-# the timeout that the user has allowed.
+# Whether plain calls wait for unreachable or busy nodes. An error may end a job, so it is raised
+# only after the timeout that the user has allowed.
 _PATIENCE = {
-    OnError.MISS: Patience.NONE,
+    OnError.MISS: Patience.HURRIED,
     OnError.COMPUTE: Patience.ONCE,
     OnError.RAISE: Patience.ALWAYS,
 }

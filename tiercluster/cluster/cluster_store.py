@@ -255,7 +255,7 @@ class ClusterStore(Store):
         return Upload(self.access, key, metadata, MAX_PAUSE_S)
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
-        download = Download(self.access, router_of(read), key, manifest)
+        download = Download(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
             download.avoid_owner()  # it would have sent the value if it could
         if self._disk_cache is None:
@@ -268,7 +268,7 @@ class ClusterStore(Store):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        transfer = Transfer(self.access, router_of(read))
+        transfer = Transfer(self.access, read)
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()
             return set() if (yield from transfer.is_whole(key, manifest, use)) else {key}

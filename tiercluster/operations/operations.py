@@ -65,6 +65,7 @@ NEAR: Final = Path()
 class Patience(IntEnum):
     """Whether a call waits until its deadline for unreachable nodes, which may be restarting."""
 
+    HURRIED = -1  # no, and a node that asks the call to wait does not extend its timeout either
     NONE = 0
     ONCE = 1  # not if an earlier call has waited in vain
     ALWAYS = 2

@@ -104,11 +104,12 @@ class Channel:
         at = 0
         size_bytes = len(into)
         while at < size_bytes:
-            at += self._receive_some(into[at:])
+            count = self._receive_some(into[at:])
+            at += count
+            self.moved_bytes += count
             if self._moved_at >= self._notice_at and at < size_bytes:
                 self._notice_at = self._moved_at + RECEIVING_S
                 self._socket.send(NOTICE)
-        self.moved_bytes += size_bytes
 
     def send_piece(self, piece: memoryview) -> None:
         """Send the next piece to a reader."""

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
-from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.buffers import filled
 from tiercluster.operations.interface import PartGone, Stalled
+from tiercluster.operations.operations import Operation
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.sections import Buffer
@@ -65,16 +65,16 @@ class _Range:
 class Download:
     """Downloads one large value from the nodes that have its parts.
 
-    ``manifest`` describes the files, and was read from ``encoded_key`` with the routing table
-    ``router``. The methods raise `PartGone` if a file is missing.
+    ``manifest`` describes the files, and was read from ``encoded_key`` by the operation
+    ``read``. The methods raise `PartGone` if a file is missing.
     """
 
     def __init__(
-        self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
+        self, access: Access, read: Operation, encoded_key: bytes, manifest: Manifest
     ) -> None:
         self.encoded_key = encoded_key
         self.manifest = manifest
-        self._transfer = Transfer(access, router)
+        self._transfer = Transfer(access, read)
         self._kept_at: float | None = None
         self._avoided: tuple[str, ...] = ()
 
@@ -137,7 +137,7 @@ class Download:
         transfer = self._transfer
         ranges = list[_Range]()
         end = offset + len(into)
-        transfer.note_progress()
+        transfer.start_anew()
         while (ranges := [wanted for wanted in ranges if wanted.into]) or into:
             while into and len(ranges) < MAX_CHANNELS:
                 number, start = divmod(offset, self.manifest.part_bytes)

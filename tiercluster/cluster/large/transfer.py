@@ -12,6 +12,8 @@ time up, so a client that is short of CPU time does not take its own delays for 
 A member whose queue stands still is left quickly the first time. After that, or if there is no
 other, the transfer waits while that member's disk works. The upload of a value that also fits an
 entry never waits like this, since memory can take the value.
+
+A hurried transfer (`Patience.HURRIED`) also has an `Allowance`, which only moving bytes refill.
 """
 
 from __future__ import annotations
@@ -38,16 +40,17 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.speeds import PROOF_S
-from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.operations.interface import NotKept, Stalled
-from tiercluster.operations.operations import NEAR, Path
+from tiercluster.operations.operations import NEAR, Operation, Path, Patience
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import ChannelWork, Pause, Procedure
 from tiercluster.tiermap import TierMap
 
+from .allowance import Allowance
 from .channels import Channel, NotOpened, Timeouts, connect
 from .placement import Placement
 from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
@@ -71,6 +74,7 @@ RELAY_S = 2.0
 # `RoundTrip.slack_s`, because each attempt to connect costs more.
 DETOUR_SLACKS = 10
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
+CHECKS = 3  # how often a call checks its channels in the time that it gives a slow member
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
@@ -199,8 +203,11 @@ class Job:
 
     Attributes:
         reused: The idle channel for which the ticket was issued, if any.
-        channel: After `run`, the channel, which is still open if the transfer has succeeded.
+        channel: The channel, once it is open. It stays open if the transfer has succeeded.
         error: After `run`, None if the transfer has succeeded.
+        opened_at: When the channel was ready for the bytes.
+        ended_at: When `run` returned.
+        is_abandoned: The job was stopped by `abandon`, so its error is not the member's fault.
     """
 
     node: str
@@ -211,18 +218,50 @@ class Job:
     reused: Channel | None = None
     channel: Channel | None = None
     error: BaseException | None = None
-    moved_bytes: int = 0
+    opened_at: float | None = None
+    ended_at: float | None = None
+    is_abandoned: bool = False
+    # Keeps `abandon` away from a socket that is being closed.
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def moved_bytes(self) -> int:
+        return 0 if self.channel is None else self.channel.moved_bytes
+
+    def open_s(self, now: float) -> float:
+        """Return for how long the job has had its channel."""
+        if self.opened_at is None:
+            return 0.0
+        until = now if self.ended_at is None else self.ended_at
+        return until - self.opened_at
 
     def run(self) -> None:
         try:
-            self.channel = connect(self.address, self.ticket, self.timeouts, self.reused)
-            self.work(self.channel)
+            channel = connect(self.address, self.ticket, self.timeouts, self.reused)
+            with self._lock:
+                self.channel = channel
+                self.opened_at = monotonic()
+            if not self.is_abandoned:
+                self.work(channel)
         except Exception as error:  # noqa: BLE001 - `Transfer.run` raises what it does not expect
             self.error = error.with_traceback(None) if isinstance(error, OSError) else error
-        if self.channel is not None:
-            self.moved_bytes = self.channel.moved_bytes
-            if self.error is not None:
+
+        with self._lock:
+            self.ended_at = monotonic()
+            if self.is_abandoned and self.error is None:
+                self.error = ConnectionAbortedError("the transfer was abandoned")
+            if self.channel is not None and self.error is not None:
                 self.channel.close()
+
+    def abandon(self) -> None:
+        """Make `run` return soon, unless it has already. Another thread calls this."""
+        with self._lock:
+            if self.ended_at is not None:
+                return
+            self.is_abandoned = True
+            if self.channel is not None:
+                self.channel.discard_unsent()
+                self.channel.interrupt()
 
 
 class Transfer:
@@ -230,7 +269,7 @@ class Transfer:
 
     Args:
         access: The client's settings and shared state.
-        router: The routing table that the call's latest operation used.
+        latest: The call's latest operation, whose routing table and patience the transfer adopts.
         may_be_entry: The value can be stored as an entry instead. The methods then raise
             `DiskTooSlow` where they would otherwise wait for a disk.
 
@@ -238,12 +277,15 @@ class Transfer:
         is_patient: Members are asked to wait for their disks, since turning to another is no use.
     """
 
-    def __init__(
-        self, access: Access, router: Router | None, *, may_be_entry: bool = False
-    ) -> None:
+    def __init__(self, access: Access, latest: Operation, *, may_be_entry: bool = False) -> None:
+        router = router_of(latest)
         assert router is not None
         self._access = access
         self._may_be_entry = may_be_entry
+        self._is_hurried = latest.patience is Patience.HURRIED
+        self._allowance = Allowance(access.timeout)
+        # How long a member may be slow before the transfer turns to another.
+        self.proof_s = min(access.timeout / PATIENCE_SHARE, PROOF_S)
         self.placement = _placement_of(router)
         self._failures = Counter[str]()
         self.is_patient = len(self.placement.up) == 1
@@ -266,6 +308,11 @@ class Transfer:
         self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
         self._left_s = self._access.timeout
 
+    def start_anew(self) -> None:
+        """Restart the timeout and the allowance, for a new call or a new choice of member."""
+        self.note_progress()
+        self._allowance.renew()
+
     def _note_queued(self) -> None:
         """Extend the timeout for a member that is alive, but busy evicting or transferring."""
         overdue_s = max(monotonic() - self._progress_at - MAX_QUEUED_S, 0.0)
@@ -279,7 +326,23 @@ class Transfer:
         elif now >= self._busy_since + PROOF_S:
             raise DiskTooSlow(f"the disk of {node} is busy")
 
+    @property
+    def _is_overdue(self) -> bool:
+        return self._is_hurried and self._allowance.is_spent
+
+    def _check_allowance(self) -> None:
+        """Raise if the transfer is hurried, and has used up its time."""
+        if not self._is_overdue:
+            return
+        text = (
+            f"a large value has moved by less than 1 MiB per timeout ({self._access.timeout:g} s), "
+            "because a disk or the network is slow. To wait longer, increase the timeout"
+        )
+        raise DiskTooSlow(text) if self._may_be_entry else Stalled(text)
+
     def note_failure(self, node: str, error: TierclusterError) -> None:
+        if not self.has_failed(node) and len(self.placement.up) > 1:
+            self._allowance.renew()  # for the next member
         self._failures[node] += 1
         self.is_patient = True
         self._error = error
@@ -295,8 +358,10 @@ class Transfer:
 
         Raise the most recent error instead if the pause would outlast the transfer's timeout.
         """
+        self._check_allowance()
         if self._pause_s:
             self._left_s -= self._pause_s
+            self._allowance.spend(self._pause_s)
             if self._left_s <= 0:
                 raise _as_stalled(self._error)
             yield Pause(self._pause_s)
@@ -432,8 +497,12 @@ class Transfer:
             self._reused[answer.ticket] = idle
         elif idle:
             channels.add((process(), node), idle, began)
+
+        took_s = monotonic() - began
         if body:
-            self._note_relayed(ask.path, len(body), monotonic() - began)
+            self._note_relayed(ask.path, len(body), took_s)
+        if relayed_bytes := len(body) + len(ask.body):
+            self._allowance.spend(max(took_s - ask.path.slack_s, 0.0), relayed_bytes)
 
         if answer.state == PartState.QUEUED:
             self._left_s = self._access.timeout
@@ -473,15 +542,29 @@ class Transfer:
         """Run the jobs concurrently, and record their failures.
 
         On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
-        removing the value. If ``is_brief``, the calling thread runs one of the jobs instead.
+        removing the value. If ``is_brief``, the calling thread may run one of the jobs instead.
         """
+        if not jobs:
+            return
         began = monotonic()
-        work = partial(_run_together, jobs, own=1 if is_brief else 0)
-        running = (yield ChannelWork(work)) if jobs else None
+        check_s = self.proof_s / CHECKS if self._is_hurried else SLICE_S
+        own = 1 if is_brief and not self._is_hurried else 0
+        meter = _Meter(jobs)
+
+        running = yield ChannelWork(partial(_run_together, jobs, own=own, seconds=check_s))
         while running:
-            yield from keep()
-            running = yield ChannelWork(partial(_wait_for, running))
-        if jobs and all(job.error for job in jobs):  # the time was spent in vain
+            if not self._is_overdue:
+                meter.charge(self._allowance, monotonic())
+            if self._is_overdue:
+                for job in jobs:
+                    job.abandon()
+            else:
+                yield from keep()
+            running = yield ChannelWork(partial(_wait_for, running, seconds=check_s))
+        if not self._is_overdue:  # the last bytes of abandoned jobs must not earn another round
+            meter.charge(self._allowance, monotonic())
+
+        if all(job.error for job in jobs):  # the time was spent in vain
             self._left_s -= monotonic() - max(began, self._progress_at)
         for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())
@@ -489,6 +572,8 @@ class Transfer:
     def _note_outcome(self, job: Job, now: float) -> None:
         if not isinstance(job.error, OSError | None):
             raise job.error
+        if job.is_abandoned:
+            return
         if job.error and job.reused is None and isinstance(job.error.__cause__, TimeoutError):
             # If the port answers our requests, a first timeout points to a busy member rather
             # than to a firewall. A detour would add to that member's work.
@@ -606,8 +691,29 @@ class Transfer:
         return ask.result.states
 
 
-def _run_together(jobs: Sequence[Job], own: int) -> list[threading.Thread]:
-    """Run ``own`` jobs here and the others in threads; return those still running after SLICE_S.
+class _Meter:
+    """Charges the time and the bytes of concurrent jobs to an `Allowance`.
+
+    Opening a channel is free: it has a timeout of its own, after which the bytes take a detour. So
+    are the round trips that a channel to a distant member needs to get up to speed.
+    """
+
+    def __init__(self, jobs: Sequence[Job]) -> None:
+        self._jobs = jobs
+        self._charged_s = 0.0
+        self._credited_bytes = 0
+
+    def charge(self, allowance: Allowance, now: float) -> None:
+        """Record what has happened since the previous call."""
+        waited_s = max(0.0, *[job.open_s(now) - job.timeouts.slack_s for job in self._jobs])
+        moved_bytes = sum([job.moved_bytes for job in self._jobs])
+        allowance.spend(waited_s - self._charged_s, moved_bytes - self._credited_bytes)
+        self._charged_s = waited_s
+        self._credited_bytes = moved_bytes
+
+
+def _run_together(jobs: Sequence[Job], own: int, seconds: float) -> list[threading.Thread]:
+    """Run ``own`` jobs here and the others in threads; return those that run after ``seconds``.
 
     If the call fails or is interrupted, the threads finish their parts and their results are
     ignored.
@@ -623,12 +729,12 @@ def _run_together(jobs: Sequence[Job], own: int) -> list[threading.Thread]:
             ours.append(job)
     for job in ours:
         job.run()
-    return _wait_for(threads)
+    return _wait_for(threads, seconds)
 
 
-def _wait_for(threads: list[threading.Thread]) -> list[threading.Thread]:
-    """Wait up to SLICE_S for the threads, and return those that are still running."""
-    until = monotonic() + SLICE_S
+def _wait_for(threads: list[threading.Thread], seconds: float) -> list[threading.Thread]:
+    """Wait up to ``seconds`` for the threads, and return those that are still running."""
+    until = monotonic() + seconds
     for thread in threads:
         thread.join(until - monotonic())
     return [thread for thread in threads if thread.is_alive()]

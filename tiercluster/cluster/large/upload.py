@@ -265,7 +265,7 @@ class Upload:
             known.is_transfer = True
             yield known
             self._disks = _Disks(known, self._access.disk_sizes)
-            self._transfer = Transfer(self._access, known.router, may_be_entry=self._may_be_entry)
+            self._transfer = Transfer(self._access, known, may_be_entry=self._may_be_entry)
             # A far writer would have chosen the entry, so slow answers then come from a busy node.
             self._is_far = known.path.slack_s > 0 and not self._may_be_entry
         yield from self._disks.require(size_bytes)
@@ -274,6 +274,7 @@ class Upload:
         is_short = not self._has_lease_entry and monotonic() < self._renewed_at + RENEW_S
         if is_short:  # the holders have only just confirmed the parts
             return
+        self._transfer.start_anew()
         if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
             raise NotKept(LOST)
         # The lease must have lasted until now, and must outlast the call that stores the manifest:
@@ -335,7 +336,7 @@ class Upload:
 
         waiting = filter(is_due, parts)
         going = list[_Outgoing]()
-        self._transfer.note_progress()
+        self._transfer.start_anew()
         while going := list(islice(chain(filter(is_due, going), waiting), MAX_CHANNELS)):
             yield from self._transfer.next_round()
             yield from self._transfer.update_map()

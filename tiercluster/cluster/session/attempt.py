@@ -17,8 +17,8 @@ and a call whose answer may still come waits for it.
 
 The timeout bounds the time without progress. So the deadline moves on while a long message or a
 handshake is under way, by the round trips of a far member (`allow`), and while a node says that the
-request waits its turn (WAITING). Each request carries the deadline as it is then. A write is not
-retried after its *horizon*, when the nodes forget it.
+request waits its turn (WAITING), unless the call is hurried. Each request carries the deadline as
+it is then. A write is not retried after its *horizon*, when the nodes forget it.
 
 The shell calls `step` whenever something may have changed, and sends what it returns. It
 reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
@@ -185,9 +185,14 @@ class Attempt:
         self._note_progress(pace.progress_at, now)
 
     def _note_waiting(self, subcall: Subcall, now: float) -> None:
-        """Restart the timeout, because the node says that it is working on the request."""
+        """Restart the timeout, because the node says that it is working on the request.
+
+        A hurried call keeps its deadline, and only refrains from repeating the request.
+        """
         subcall.postpone(now + self._silence)
-        if not subcall.polls or now < self.began + MAX_REFUSED_S:
+        if self.operation.patience is Patience.HURRIED:
+            subcall.note_deferred()
+        elif not subcall.polls or now < self.began + MAX_REFUSED_S:
             self.told_at = now
             self._note_progress(now, now)
 
@@ -682,6 +687,10 @@ class Subcall:
             self.polls = True
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)
+
+    def note_deferred(self) -> None:
+        """Keep the node's request to wait as the explanation of a timeout."""
+        self.reason = self.reason or f"{self.node} is waiting for its disk or for another node"
 
     def postpone(self, until: float) -> None:
         self.repeat_at = self.not_before = until

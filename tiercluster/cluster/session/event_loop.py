@@ -26,7 +26,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.operations.interface import ClientClosed, Counts
-from tiercluster.operations.operations import GetOp, Operation
+from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
@@ -422,7 +422,7 @@ class MergedRead(ClusterOp):
         self.reads = reads
         self.keys = [read.keys[0] for read in reads]
         self.until = min([read.until for read in reads])
-        self.patience = min([read.patience for read in reads])
+        self.patience = reads[0].patience
         self.answered = [False] * len(reads)
         self.calls = 0
 
@@ -460,11 +460,11 @@ def may_merge(operation: Operation) -> bool:
 
 
 def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
-    """Group reads for merging: up to MAX_MERGED with the same owner and similar deadlines."""
-    by_owner: defaultdict[str | None, list[list[C]]] = defaultdict(list)
+    """Group up to MAX_MERGED reads with the same owner and patience, and similar deadlines."""
+    by_owner: defaultdict[tuple[str | None, Patience], list[list[C]]] = defaultdict(list)
     for call in calls:
         operation = call.operation
-        mine = by_owner[router.owner_of(operation.keys[0])]
+        mine = by_owner[router.owner_of(operation.keys[0]), operation.patience]
         if mine and _may_join(operation, mine[-1]):
             mine[-1].append(call)
         else:

@@ -195,6 +195,21 @@ def test_a_call_waits_while_its_node_says_so_and_then_for_one_timeout() -> None:
     assert attempt.error is not None
 
 
+@pytest.mark.parametrize("is_write", [False, True])
+def test_a_hurried_call_ends_with_its_timeout_although_its_node_says_to_wait(
+    is_write: bool,
+) -> None:
+    world = World()
+    operation = store(b"small") if is_write else GetOp((b"\0k",))
+    operation.patience = Patience.HURRIED
+    attempt = world.begin(operation)
+    while not attempt.is_done and world.now < attempt.began + 5:
+        world.answer(Status.WAITING)
+    assert world.now - attempt.began == pytest.approx(1.0, abs=0.15)
+    assert "n1 is waiting for its disk" in str(attempt.error)
+    assert len(world.asked) == 1
+
+
 def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
     world = World()
     write = world.begin(store(b"small"))
