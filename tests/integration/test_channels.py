@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from random import Random
@@ -254,6 +254,60 @@ def test_a_read_goes_on_at_the_replica_from_the_damaged_piece_and_the_copy_is_re
     wait_until(lambda: (site.counters() - before)["parts_copied"] > 0, "it is copied")
     new = site.counters() - before
     assert (path.read_bytes() == good, new["parts_lost"], new["part_bytes_relayed"]) == (True, 1, 0)
+
+
+@contextmanager
+def crawling(*addresses: str) -> Iterator[list[transfer.Job]]:
+    """Let these nodes deliver two pieces and then only notices; yield the jobs that are run."""
+    jobs: list[transfer.Job] = []
+    run, receive_piece = transfer.Job.run, Channel.receive_piece
+
+    def run_and_record(job: transfer.Job) -> None:
+        jobs.append(job)
+        run(job)
+
+    def receive_or_wait(channel: Channel, into: memoryview) -> None:
+        job = next(job for job in reversed(jobs) if job.channel is channel)
+        if job.address in addresses and job.bytes_so_far >= 2 * MIB:
+            wait_until(lambda: job.is_abandoned, "the client gives up")
+            raise ConnectionResetError
+        receive_piece(channel, into)
+
+    with (
+        patch.object(transfer.Job, "run", run_and_record),
+        patch.object(Channel, "receive_piece", receive_or_wait),
+    ):
+        yield jobs
+
+
+def test_a_read_leaves_a_crawling_holder_and_the_next_read_avoids_it(
+    site: Site, cache: Client
+) -> None:
+    slow, _ = unused_ticket(cache)
+    with crawling(slow) as jobs:
+        assert cache.get("k") == cache.get("k") == site.value
+    moved = [(job.address == slow, job.moved_bytes) for job in jobs]
+    assert moved[:3] == [(True, 2 * MIB), (False, 7 * MIB + 1), (False, 9 * MIB + 1)]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_with_on_error_miss_a_read_that_crawls_everywhere_is_a_miss(
+    site: Site, cache: Client, namespace: str, is_async: bool
+) -> None:
+    options: Any = {"namespace": namespace, "timeout": 0.5, "on_error": "miss"}
+
+    async def read_async() -> Any:
+        addresses = site.cluster.addresses
+        async with AsyncClient(addresses, credentials=site.credentials, **options) as client:
+            return await client.get("k")
+
+    with crawling(*map(site.cluster.address, site.cluster.ids)) as jobs:
+        if is_async:
+            assert asyncio.run(read_async()) is None
+        else:
+            with site.client(**options) as client:
+                assert client.get("k") is None
+    assert all(job.is_abandoned for job in jobs)
 
 
 @pytest.mark.parametrize("call", ["get", "set"])

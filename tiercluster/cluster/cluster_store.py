@@ -114,12 +114,12 @@ class ClusterStore(Store):
     # --- connections ----------------------------------------------------------------------------
 
     def connect(self) -> Pool:
-        return self._register(Pool(self.seeds, self.keys))
+        return self._register(Pool(self.seeds, self.keys, speeds=self.access.speeds))
 
     def connect_async(self) -> interface.AsyncConnection:
         from .session.event_loop import Loops  # noqa: PLC0415 - a blocking client needs no asyncio
 
-        return self._register(Loops(self.seeds, self.keys))
+        return self._register(Loops(self.seeds, self.keys, self.access.speeds))
 
     def _register(self, connection: C) -> C:
         self._connections = [*(ref for ref in self._connections if ref()), weakref.ref(connection)]
@@ -257,7 +257,7 @@ class ClusterStore(Store):
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
         download = Download(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
-            download.avoid_owner()  # it would have sent the value if it could
+            download.avoid_owner(read)
         if self._disk_cache is None:
             self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.is_far else INLINED_PIECES)
             return download

@@ -170,6 +170,11 @@ class GetOp(Operation):
         """The keys that were skipped because their values did not fit the reply (``is_short``)."""
         return set()
 
+    @cached_property
+    def answer_times(self) -> dict[str, float]:
+        """The seconds that each member took to answer. Quick answers may be left out."""
+        return {}
+
     def fill(
         self,
         index: int,

@@ -44,7 +44,6 @@ class End:
         self._is_closed = False
         self.other = self
         self.name = b""
-        self.moved_bytes = 0
         self.has_had_notice = False
         self._noticed_at = 0.0
 
@@ -175,7 +174,7 @@ def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
     except OSError as error:
         job.error = error.with_traceback(None)
         end.close()
-    end.moved_bytes = channel.moved_bytes
+    job.moved_bytes = channel.moved_bytes
     job.channel = cast(Channel, end)
 
 

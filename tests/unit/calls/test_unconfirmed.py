@@ -12,7 +12,7 @@ from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirm
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
-from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp, TouchOp
+from tiercluster.operations.operations import DeleteOp, GetOp, Patience, StoreOp, TouchOp
 from tiercluster.operations.steps import Pause
 
 AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
@@ -50,6 +50,15 @@ def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
             memory.failing(procedure)
     assert len(memory.unconfirmed.pending) == MAX_KEYS
     assert memory.failing(get_or_set(api, "other", lambda: "made", None, None)) == "made"
+
+
+def test_the_delete_before_a_write_is_as_hurried_as_the_write() -> None:
+    memory = WithPending()
+    memory.failing(memory.api.delete("k", None))
+    write = StoreOp(Mode.SET, [K], [b"2"], b"\0", None)
+    write.patience = Patience.HURRIED
+    delete = next(memory.unconfirmed.guarded(write, LONG_S))
+    assert (type(delete), delete.patience) == (DeleteOp, Patience.HURRIED)
 
 
 def test_prefixes_and_patterns_have_a_limit_of_their_own() -> None:

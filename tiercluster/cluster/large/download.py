@@ -2,22 +2,27 @@
 
     the manifest --> are all parts there? --> each part, from the first member that has it
 
-If a member fails, the next one continues at the piece where it ended.
+If a member fails, the next one continues at the piece where it ended. The same happens if a
+member is much slower than another holder of the part (`Speeds`), but only once for each member.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
+from tiercluster.cluster.protocol.speeds import Measurement
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.buffers import filled
 from tiercluster.operations.interface import PartGone, Stalled
-from tiercluster.operations.operations import Operation
+from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.sections import Buffer
@@ -62,6 +67,13 @@ class _Range:
             self.advance(len(self.piece))
 
 
+class _Receiving(NamedTuple):
+    """A job, and the range that it downloads."""
+
+    job: Job
+    wanted: _Range
+
+
 class Download:
     """Downloads one large value from the nodes that have its parts.
 
@@ -76,11 +88,19 @@ class Download:
         self.manifest = manifest
         self._transfer = Transfer(access, read)
         self._kept_at: float | None = None
+        self._speeds = access.speeds
         self._avoided: tuple[str, ...] = ()
+        self._abandoned: set[str] = set()  # the members that this download has found too slow
 
-    def avoid_owner(self) -> None:
-        """Read from the key's owner only if no other member can serve the value."""
+    def avoid_owner(self, read: GetOp) -> None:
+        """Prefer other members to the key's owner, which has not sent the value with ``read``."""
         self._avoided = self._first_holders[:1]
+        for owner in self._avoided:
+            waited_s = read.answer_times.pop(owner, 0.0)
+            # A late answer from a near owner means that it has waited for its disk in vain.
+            attempt = Measurement(bytes_of(1), waited_s)
+            if not attempt.is_fast and not read.path.is_far:
+                self._speeds.note(owner, attempt, monotonic())
 
     @property
     def _first_holders(self) -> tuple[str, ...]:
@@ -156,7 +176,7 @@ class Download:
         these ranges end the value, so that no reminder is needed once they are complete.
         """
         transfer = self._transfer
-        jobs = list[Job]()
+        jobs = list[_Receiving]()
         seen = [pending.start for pending in ranges]
 
         def keep_if_moving() -> Procedure[None]:
@@ -166,10 +186,12 @@ class Download:
                     yield from self.keep()
                 transfer.note_progress()
 
+        def watch() -> Procedure[None]:
+            self._abandon_slow_members(jobs)
+            return keep_if_moving()
+
         for wanted in ranges:
-            members = transfer.placement.members(wanted.part)
-            members = sorted(members, key=self._avoided.__contains__)
-            nodes = transfer.best_first(node for node in members if node not in wanted.lacking)
+            nodes = self._members_to_ask(wanted)
             if not nodes:
                 if not (yield from transfer.find([wanted.part], Use.KEEP)):
                     raise PartGone(GONE)
@@ -177,10 +199,83 @@ class Download:
             for node in nodes:
                 if (yield from self._ask(node, wanted, jobs)) in _TRIED:
                     break
-        yield from transfer.run(jobs, keep_if_moving)
+        abandoned_before = self._abandoned.copy()
+        yield from transfer.run([job for job, _ in jobs], watch, is_watched=True)
+        self._note_speeds(jobs, noted=self._abandoned - abandoned_before)
         yield from keep_if_moving()
 
-    def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
+    # --- the choice of a member -------------------------------------------------------------------
+
+    def _members_to_ask(self, wanted: _Range) -> list[str]:
+        """Return the members that may have the range, in the order in which to try them."""
+        members = self._transfer.placement.members(wanted.part)
+        members = [node for node in members if node not in wanted.lacking]
+        members.sort(key=lambda node: node in self._avoided or self._is_slow(node, wanted))
+        return self._transfer.best_first(members)
+
+    def _is_slow(self, node: str, wanted: _Range) -> bool:
+        """Return whether the member is known to be much slower than another holder of the range."""
+        if node in self._abandoned:
+            return bool(self._alternatives(node, wanted))
+        if node not in self._speeds.suspects:
+            return False
+        return self._speeds.is_avoided(node, self._alternatives(node, wanted), monotonic())
+
+    def _alternatives(self, node: str, wanted: _Range) -> list[str]:
+        """Return the other holders of the range that have not let this download down."""
+        placement = self._transfer.placement
+        excluded = {node, *wanted.lacking, *self._abandoned}
+        return [
+            other
+            for other in placement.holders(wanted.part)
+            if other in placement.durable
+            and other not in excluded
+            and not self._transfer.has_failed(other)
+        ]
+
+    def _abandon_slow_members(self, jobs: list[_Receiving]) -> None:
+        """Stop the running jobs that another holder would finish much sooner."""
+        now = monotonic()
+        running = [receiving for receiving in jobs if receiving.job.ended_at is None]
+        for node, own in _by_member(running).items():
+            path = self._transfer.path_to(node)
+            proof_s = self._transfer.proof_s + (path.slack_s if path.is_far else 0.0)
+            read = self._measure(node, own, now)
+            if node in self._abandoned or read.seconds < proof_s:
+                continue
+
+            too_slow = [
+                job
+                for job, wanted in own
+                if self._speeds.is_much_slower(node, read, self._alternatives(node, wanted), now)
+            ]
+            for job in too_slow:
+                job.abandon()
+            if too_slow:
+                self._abandoned.add(node)
+                self._speeds.note(node, read, now)
+                self._transfer.start_anew()
+
+    def _note_speeds(self, jobs: list[_Receiving], noted: set[str]) -> None:
+        """Record the speed of each member in a finished round, except those ``noted`` already."""
+        now = monotonic()
+        for node, own in _by_member(jobs).items():
+            read = self._measure(node, own, now)
+            has_failed_quickly = read.is_fast and any(job.error for job, _ in own)
+            if node not in noted and read.seconds > 0 and not has_failed_quickly:
+                self._speeds.note(node, read, now)
+
+    def _measure(self, node: str, own: list[_Receiving], now: float) -> Measurement:
+        """Return what a member's concurrent jobs have delivered together."""
+        size_bytes = sum([job.bytes_so_far for job, _ in own])
+        if any(wanted.into for _, wanted in own):
+            size_bytes += bytes_of(1)  # a member sends nothing until it has read a whole piece
+        seconds = max([job.open_s(now) for job, _ in own])
+        return Measurement(size_bytes, seconds, self._transfer.path_to(node).is_far)
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    def _ask(self, node: str, wanted: _Range, jobs: list[_Receiving]) -> Procedure[int]:
         """Request a byte range of a large value from one node, and return its `PartState` answer.
 
         If the bytes will come over a dedicated TCP connection, a job that receives them is appended
@@ -198,14 +293,25 @@ class Download:
         if via is Via.RELAY:
             size_bytes = min(size_bytes, bytes_of(RELAYED_PIECES if path.slack_s else 1))
         fields = MovePart(wanted.part.pack(), wanted.start, wanted.start + size_bytes, via)
+        began = monotonic()
         answer, body = yield from self._transfer.move(node, fields)
         if answer.state == PartState.READY and via is Via.CHANNEL:
-            jobs += filter(None, [self._transfer.job(node, answer.ticket, wanted.receive)])
+            if job := self._transfer.job(node, answer.ticket, wanted.receive):
+                jobs.append(_Receiving(job, wanted))
         elif answer.state == PartState.READY:
             check(len(body) == size_bytes, "size of a piece")
             wanted.into[:size_bytes] = body
             wanted.advance(size_bytes)
             self._transfer.note_progress()
+            now = monotonic()
+            self._speeds.note(node, Measurement(size_bytes, now - began, path.is_far), now)
         elif answer.state not in (PartState.BUSY, PartState.QUEUED, PartState.FAILED):
             wanted.lacking.add(node)
         return answer.state
+
+
+def _by_member(jobs: Iterable[_Receiving]) -> dict[str, list[_Receiving]]:
+    by_member = defaultdict[str, list[_Receiving]](list)
+    for receiving in jobs:
+        by_member[receiving.job.node].append(receiving)
+    return by_member

@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.protocol.speeds import PROOF_S
+from tiercluster.cluster.protocol.speeds import PROOF_S, Speeds
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
@@ -167,6 +167,7 @@ class Access:
     )
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
+    speeds: Speeds = field(default_factory=Speeds)
     uploads: UploadQueue = field(default_factory=UploadQueue)
 
 
@@ -205,6 +206,7 @@ class Job:
         reused: The idle channel for which the ticket was issued, if any.
         channel: The channel, once it is open. It stays open if the transfer has succeeded.
         error: After `run`, None if the transfer has succeeded.
+        moved_bytes: After `run`, the bytes that were sent or received.
         opened_at: When the channel was ready for the bytes.
         ended_at: When `run` returned.
         is_abandoned: The job was stopped by `abandon`, so its error is not the member's fault.
@@ -218,6 +220,7 @@ class Job:
     reused: Channel | None = None
     channel: Channel | None = None
     error: BaseException | None = None
+    moved_bytes: int = 0
     opened_at: float | None = None
     ended_at: float | None = None
     is_abandoned: bool = False
@@ -225,8 +228,11 @@ class Job:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
-    def moved_bytes(self) -> int:
-        return 0 if self.channel is None else self.channel.moved_bytes
+    def bytes_so_far(self) -> int:
+        """The bytes moved until now. Once the job has ended, another may be using its channel."""
+        if self.channel is not None and self.opened_at is not None and self.ended_at is None:
+            return self.channel.moved_bytes
+        return self.moved_bytes
 
     def open_s(self, now: float) -> float:
         """Return for how long the job has had its channel."""
@@ -247,6 +253,7 @@ class Job:
             self.error = error.with_traceback(None) if isinstance(error, OSError) else error
 
         with self._lock:
+            self.moved_bytes = self.bytes_so_far
             self.ended_at = monotonic()
             if self.is_abandoned and self.error is None:
                 self.error = ConnectionAbortedError("the transfer was abandoned")
@@ -537,17 +544,23 @@ class Transfer:
         return None
 
     def run(
-        self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]], is_brief: bool = False
+        self,
+        jobs: Sequence[Job],
+        keep: Callable[[], Procedure[None]],
+        *,
+        is_brief: bool = False,
+        is_watched: bool = False,
     ) -> Procedure[None]:
         """Run the jobs concurrently, and record their failures.
 
         On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
         removing the value. If ``is_brief``, the calling thread may run one of the jobs instead.
+        If ``is_watched``, ``keep`` runs often enough to abandon the jobs of a slow member in time.
         """
         if not jobs:
             return
         began = monotonic()
-        check_s = self.proof_s / CHECKS if self._is_hurried else SLICE_S
+        check_s = self.proof_s / CHECKS if is_watched or self._is_hurried else SLICE_S
         own = 1 if is_brief and not self._is_hurried else 0
         meter = _Meter(jobs)
 
@@ -706,7 +719,7 @@ class _Meter:
     def charge(self, allowance: Allowance, now: float) -> None:
         """Record what has happened since the previous call."""
         waited_s = max(0.0, *[job.open_s(now) - job.timeouts.slack_s for job in self._jobs])
-        moved_bytes = sum([job.moved_bytes for job in self._jobs])
+        moved_bytes = sum([job.bytes_so_far for job in self._jobs])
         allowance.spend(waited_s - self._charged_s, moved_bytes - self._credited_bytes)
         self._charged_s = waited_s
         self._credited_bytes = moved_bytes

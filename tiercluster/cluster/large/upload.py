@@ -410,7 +410,9 @@ class Upload:
             if any(self._transfer.via(node) is Via.RELAY for node in nodes):
                 break  # relay one part at a time, or the reservations of waiting parts would expire
         is_brief = self._may_be_entry and self.size_bytes <= bytes_of(BRIEF_PIECES)
-        yield from self._transfer.run([job for job, _ in jobs], self._while_sending, is_brief)
+        yield from self._transfer.run(
+            [job for job, _ in jobs], self._while_sending, is_brief=is_brief
+        )
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
             if job.error is None:

@@ -22,6 +22,7 @@ from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import end_with, new_context
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import Speeds
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
@@ -67,13 +68,25 @@ class _Call:
 class LoopSession:
     """The connections to the cluster and the pending calls of one asyncio event loop."""
 
-    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None) -> None:
+    def __init__(
+        self,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        router: Router | None,
+        speeds: Speeds | None = None,
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
         self._context = new_context()
         end_with(self, self._context)
         self.session = Session(
-            self._context, seeds, keys, router, opened=self._opened, closing=self._closing
+            self._context,
+            seeds,
+            keys,
+            router,
+            opened=self._opened,
+            closing=self._closing,
+            speeds=speeds,
         )
         self._fresh: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
@@ -279,12 +292,14 @@ class Loops:
     inherited through a fork are left alone. Threads that run their own loops may share this object.
     """
 
-    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None) -> None:
+    def __init__(
+        self, seeds: Iterable[str], keys: CurveKeys | None, speeds: Speeds | None = None
+    ) -> None:
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False
         self._retired = Counts()
-        self._overflow = Pool(seeds, keys)  # only its shared session is used
+        self._overflow = Pool(seeds, keys, speeds=speeds)  # only its shared session is used
         self._current: LoopSession | None = None  # the one used last
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
         self._inherited: list[LoopSession] = []
@@ -335,7 +350,9 @@ class Loops:
         self._close_ended()
         with fork_lock():
             if loop not in self._sessions and len(self._sessions) < most:
-                self._sessions[loop] = LoopSession(self.seeds, self.keys, self._overflow.router)
+                self._sessions[loop] = LoopSession(
+                    self.seeds, self.keys, self._overflow.router, self._overflow.speeds
+                )
             return self._sessions.get(loop)
 
     def _close_ended(self) -> None:

@@ -36,6 +36,8 @@ from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     OK,
+    Fields,
+    Get,
     Kind,
     Refusal,
     Reply,
@@ -45,6 +47,7 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import MIN_BYTES, Measurement, Speeds
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand, fork_lock, process
@@ -56,7 +59,7 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.operations.interface import ClientClosed, Counts
-from tiercluster.operations.operations import Operation, Patience
+from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import must_poll, pollable_pipe
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
@@ -90,12 +93,18 @@ class Pool:
     reference. After a fork the child leaves everything it inherited alone and starts with nothing.
 
     ``router``: the map that new sessions begin with, because the seeds may be gone by then.
+    ``speeds``: the client's record of how fast the members deliver large values.
     """
 
     def __init__(
-        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None = None
+        self,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        router: Router | None = None,
+        speeds: Speeds | None = None,
     ) -> None:
         self.router = router
+        self.speeds = speeds or Speeds()
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False
@@ -179,7 +188,7 @@ class Pool:
 
     def _make(self, own: _ProcessSessions) -> Session:
         if not self.is_closed:
-            session = own.sockets.session(self.seeds, self.keys, self.router)
+            session = own.sockets.session(self.seeds, self.keys, self.router, self.speeds)
             if not self.is_closed:
                 return session
             self.discard(session)
@@ -242,6 +251,7 @@ class Session:
         closing: Callable[[Link], None] | None = None,
         outages: Outages | None = None,
         connect: ConnectDirect = connect_direct,
+        speeds: Speeds | None = None,
     ) -> None:
         """Create a session, which connects on first use.
 
@@ -254,6 +264,7 @@ class Session:
             closing: Called before a link's sockets are closed or changed.
             outages: The record of unreachable members that all of a client's sessions share.
             connect: Creates the socket of a direct connection.
+            speeds: The client's record of how fast the members deliver large values.
         """
         self.context = context
         self.client = os.urandom(CLIENT_ID_BYTES)
@@ -273,6 +284,7 @@ class Session:
         self.is_closed = False
         self._budget = RetryBudget()
         self._outages = outages if outages is not None else Outages()
+        self._speeds = speeds or Speeds()
         self._attempts: dict[int, Attempt] = {}  # by id()
         self._pending: dict[int, tuple[Attempt, Subcall]] = {}  # by request id
         self._fresh: list[Attempt] = []  # to be stepped by the next pump
@@ -351,7 +363,7 @@ class Session:
             members.last_rid = rid = members.last_rid + 1
             epoch = link.epoch
             stamp = link.stamp(deadline)
-            way = link.send_request(self._encode(operation, subset, rid, stamp))
+            way = link.send_request(self._encode(operation, subset, link, rid, stamp))
             if way is None:
                 break
             waiting.append(_InFlight(way, link, subset, rid, epoch, stamp))
@@ -372,10 +384,12 @@ class Session:
         return attempt
 
     def _encode(
-        self, operation: Operation, subset: KeyIndices, rid: int, stamp: int
+        self, operation: Operation, subset: KeyIndices, link: Link, rid: int, stamp: int
     ) -> list[bytes]:
         kind, build, _ = WIRE_FORMS[type(operation)]
         asked, body = build(operation, subset)
+        if self._speeds.suspects:
+            asked = self._without_files_if_slow(asked, link.node)
         kind = kind or kind_of(operation)
         version = self.feed.version
         # Every request passes here, and keyword arguments would slow it down.
@@ -439,6 +453,15 @@ class Session:
         self._first_pump(attempt, now)
 
     # --- what both paths share --------------------------------------------------------------------
+
+    def _without_files_if_slow(self, asked: Fields, node: str) -> Fields:
+        """Ask a slow owner only for the manifests of large values, to read them from a replica."""
+        router = self.feed.router
+        if not isinstance(asked, Get) or router is None or router.tier_map.copies == 1:
+            return asked
+        others = (member.id for member in router.members if member.id != node)
+        is_slow = self._speeds.is_avoided(node, others, monotonic())
+        return replace(asked, inline_bytes=0) if is_slow else asked
 
     def _expect_reply(self, link: Link, attempt: Attempt, subcall: Subcall, now: float) -> None:
         link.silent_since = link.silent_since or now
@@ -634,9 +657,21 @@ class Session:
             link.pulse.progressed(now)
         if link.path.slack_s or link.pulse.loaded_at > attempt.began:
             self._note_slow_answer(link, reply, attempt, subcall, now)
+        if isinstance(attempt.operation, GetOp) and reply.status is OK:
+            self._time_read(link, reply, attempt.operation, subcall)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
         self._fresh.append(attempt)
+
+    def _time_read(self, link: Link, reply: Reply, read: GetOp, subcall: Subcall) -> None:
+        """Record how long a member took to answer a read, and its speed if the values are large."""
+        now = monotonic()
+        took_s = now - subcall.sent_at
+        if len(reply.body) >= MIN_BYTES * len(subcall.subset):
+            measurement = Measurement(len(reply.body), took_s, link.path.is_far)
+            self._speeds.note(link.node, measurement, now)
+        else:
+            read.answer_times[link.node] = took_s
 
     def _is_of_burst(self, attempt: Attempt, subcall: Subcall) -> bool:
         """Return whether this is one of many small writes, which fill a link as a long one does.
@@ -836,6 +871,8 @@ class Session:
         self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
     ) -> list[bytes]:
         asked, body = build_request(operation, subcall.subset)
+        if self._speeds.suspects:
+            asked = self._without_files_if_slow(asked, link.node)
         slow = Slow(sent.kept_ms) if sent.kept_ms else None
         kept_by, body_of = subcall.body_at
         if kept_by == sent.node and not subcall.rid:
@@ -1159,12 +1196,12 @@ class _ProcessSockets:
         self._shadows: dict[Context, weakref.ref[Session]] = {}
 
     def session(
-        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None, speeds: Speeds
     ) -> Session:
         """Create a session that connects on first use, and is closed when garbage-collected."""
         context = self._contexts.get("ours") or self._first(new_context(has_many=True))
         shadow = share(context)
-        session = Session(shadow, seeds, keys, router, outages=self._outages)
+        session = Session(shadow, seeds, keys, router, outages=self._outages, speeds=speeds)
         weakref.finalize(session, self.close, shadow).atexit = False
         self._shadows[shadow] = weakref.ref(session)
         return session

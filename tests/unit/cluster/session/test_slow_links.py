@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
@@ -17,6 +18,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
     Stored,
+    Values,
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import (
@@ -37,11 +39,11 @@ LARGE = bytes(2**20)
 
 
 class World:
-    def __init__(self, slack_s: float = 0.0) -> None:
+    def __init__(self, slack_s: float = 0.0, router: Router | None = None) -> None:
         self.now = 100.0
         self.link = FakeConnection("n1", "a:1")
         self.link.path = Path("a:1", slack_s)
-        self.session = Session(cast(Any, None), ["a:1"], None, Router(MAP))
+        self.session = Session(cast(Any, None), ["a:1"], None, router or Router(MAP))
         self.session.members.links = {"a:1": cast(Any, self.link)}
 
     def begin(self, operation: Operation) -> Attempt:
@@ -208,6 +210,31 @@ def test_a_hurried_call_ends_with_its_timeout_although_its_node_says_to_wait(
     assert world.now - attempt.began == pytest.approx(1.0, abs=0.15)
     assert "n1 is waiting for its disk" in str(attempt.error)
     assert len(world.asked) == 1
+
+
+@pytest.mark.parametrize(("copies", "is_inlined"), [(1, True), (2, False)])
+def test_an_owner_that_was_slow_with_a_large_value_is_asked_only_for_manifests(
+    copies: int, is_inlined: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = (*MAP.members, Member("n2", "a:2"), Member("n3", "a:3"))
+    router = Router(replace(MAP, members=members, replicas=copies))
+    world = World(router=router)
+    for member in members[1:]:
+        link = FakeConnection(member.id, member.address)
+        world.session.members.links[member.address] = cast(Any, link)
+    monkeypatch.setattr("tiercluster.cluster.session.session.monotonic", lambda: world.now)
+    key = next(key for n in range(99) if router.owner_of(key := b"\0k%d" % n) == "n1")
+
+    for _ in range(2):
+        read = GetOp((key,))
+        read.inline_bytes = len(LARGE)
+        world.begin(read)
+        world.passes(0.5, is_moving=True)
+        values = Values((len(LARGE),), b"\0")
+        reply = Reply(Kind.GET, world.asked[-1].rid, 5, 0, Status.OK, values, LARGE)
+        world.link.arrive(encode_reply(reply))
+        world.passes(0.1)
+    assert [request.fields.inline_bytes > 0 for request in world.asked] == [True, is_inlined]
 
 
 def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
