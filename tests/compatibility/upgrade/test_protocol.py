@@ -24,6 +24,7 @@ DIGESTS = {
     6: "268290961a661252",
     7: "898668c9acad21e7",
     8: "1dd0ebd1066607a6",
+    9: "be9af9abda03b2c2",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
