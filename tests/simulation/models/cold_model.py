@@ -4,6 +4,7 @@ Behaves as `node/cold/process.py`: commands one after the other, a marker only a
 the oldest blocks go when there is no more room. The blocks outlive the process, and so do the
 files of parts (`parts_model`) and the ledger (`ledger_model`), which has a thread of its own.
 All of them share the disk's one queue, which is served in order and at the disk's rate.
+`timing_model` has disks that limp, and the timing by which a node notices them.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from tiercluster.node.common.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdSpace,
+    ColdSpeedTest,
     ColdTrim,
     ColdWrite,
     ColdWritten,
@@ -54,13 +56,13 @@ from .channel_model import Thread, run_thread
 from .ledger_model import Ledger
 from .network import Host, Network
 from .parts_model import File, PartsModel
+from .timing_model import ORDINARY_BYTES_PER_S, Limp, TimingModel
 
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
 SYNC_S = (0.001, 0.001, 0.01, 0.04)  # the most that the ledger takes before and after a commit
 STALL_STEP_S = 0.05
 READS_FASTER = 8  # than writes, on a slow disk
-ORDINARY_BYTES_PER_S = 125e6  # values are tiny here, so a disk reports its work as if at this rate
 APPLIED_ANYWAY = 0.2  # of the commits that fail
 
 _PACKER = Packer()
@@ -84,6 +86,10 @@ class Disk:
     free_at: float = 0.0  # when its queue will be empty
     worked_s: float = 0.0  # the length of all work that was ever queued
     faulty_at: float = -math.inf  # when a fault last hit one of its operations
+    limp: Limp | None = None
+    limped_operations: int = 0  # all that it has done while it limped
+    limped_bytes: float = 0.0  # likewise
+    kept_waiting_s: float = 0.0  # the sum of all reports of delays
     sync_s: float = 0.0  # only the probe of a tier that is out waits for that
     commit_s: float = 0.0  # added to each commit of the ledger
     doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
@@ -130,6 +136,7 @@ class Disk:
 
     def heal(self) -> None:
         self.plan = None
+        self.limp = None
         self.room_bytes = math.inf
         self.commit_s = 0.0
         self.doubtful_commits = 0.0
@@ -153,7 +160,7 @@ class Disk:
 
     @property
     def is_sick(self) -> bool:
-        has_fault = bool(self.plan or self.commit_s or self.doubtful_commits)
+        has_fault = bool(self.plan or self.limp or self.commit_s or self.doubtful_commits)
         return has_fault or not self.is_mounted or self.room_bytes < math.inf
 
 
@@ -174,6 +181,7 @@ class ColdModel:
         self._to_shard = tell
         self._host = host
         self.parts = PartsModel(self, network, host, self._tell)
+        self.timing = TimingModel(self, self._loop, host, self._tell)
         self._is_reporting = False
         self.reported_at = 0.0
         self.waiting: deque[ColdCommand] = deque()
@@ -222,18 +230,21 @@ class ColdModel:
         while True:
             began = loop.now
             done_s = disk.done_s(began)
+            limped_bytes = disk.limped_bytes
             yield REPORT_S
             is_idle = self.parts.is_idle and not (self._is_busy or self._ledger_work)
-            if self._is_dead or is_idle:
+            if self._is_dead or (is_idle and not self.timing.is_testing):
                 break
             asked_at = loop.now
             while disk.plan and loop.now < asked_at + disk.plan.stall_s and not self._is_dead:
                 disk.faulty_at = loop.now
                 yield STALL_STEP_S
+            yield from self.timing.limp()
             yield disk.move(0, loop.now)
             if self._is_dead:
                 break
             moved_bytes = int((disk.done_s(loop.now) - done_s) * ORDINARY_BYTES_PER_S)
+            moved_bytes += int(disk.limped_bytes - limped_bytes)
             self.reported_at = loop.now
             self._tell(ColdActivity(loop.now - began, 0, max(moved_bytes, 0), is_awaited=True))
         self._is_reporting = False
@@ -256,6 +267,7 @@ class ColdModel:
     def _end_threads(self) -> None:
         self.waiting.clear()
         self.parts.die()
+        self.timing.die()
         if self._ledger_work is not None:
             self._ledger_work.close()
         self._ledger_work = None
@@ -273,6 +285,13 @@ class ColdModel:
             self.waiting.popleft()
             self._pass_to_ledger(first)
             self.resume()
+            return
+        if isinstance(first, ColdSpeedTest):
+            self.waiting.popleft()
+            self.timing.start_speed_test(first.request_id, self._closed())
+            self.resume()
+            return
+        if isinstance(first, ColdClose) and self.timing.is_testing:
             return
         if isinstance(first, ColdOpen | ColdClose) and not self.parts.is_idle:
             self.parts.interrupt()
@@ -294,10 +313,30 @@ class ColdModel:
         if may_reopen:
             began += self.disk.sync_s
             yield self.disk.sync_s
+            synced_from = self._loop.now
+            yield from self.timing.watched(self.timing.limp(syncs=True))
+            began += self._loop.now - synced_from
         self._finish(command, began, kills)
 
-    def operation(self, size_bytes: float = 0.0, more_s: float = 0.0) -> Thread[None]:
-        """Wait for the disk to move so many bytes. An injected hang ends with its fault."""
+    def operation(
+        self, size_bytes: float = 0.0, more_s: float = 0.0, *, scale: int = 1, syncs: bool = False
+    ) -> Thread[None]:
+        """Wait for the disk to move so many bytes, or ``scale`` times as many if it limps.
+
+        The random service time and ``more_s`` stand for computing, so they are not timed.
+        """
+        loop = self._loop
+        timing = self.timing
+        yield from timing.watched(self.stall())
+        yield from timing.watched(timing.limp(size_bytes * scale, syncs=syncs))
+
+        service_s = loop.uniform(*SERVICE_S) + more_s
+        queued_s = self.disk.move(size_bytes, loop.now)
+        wait = _one_wait(service_s + queued_s)
+        yield from timing.watched(wait) if queued_s > 0 else wait
+
+    def stall(self) -> Thread[None]:
+        """Wait for as long as an injected fault delays the next I/O, or until that fault ends."""
         loop = self._loop
         disk = self.disk
         plan = disk.plan
@@ -307,7 +346,6 @@ class ColdModel:
             while disk.plan is plan and until - loop.now > 1e-6 and not self._is_dead:
                 disk.faulty_at = loop.now
                 yield min(STALL_STEP_S, until - loop.now)
-        yield loop.uniform(*SERVICE_S) + more_s + disk.move(size_bytes, loop.now)
 
     def _moved_bytes(self, command: ColdCommand) -> float:
         match command:
@@ -509,11 +547,8 @@ class ColdModel:
             slots = cbor2.loads(command.slots)
             result = result or (disk.ledger.load(slots) if disk.ledger else _MISSING)
         elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
-            stalled_at = loop.now
-            while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
-                disk.faulty_at = loop.now
-                yield STALL_STEP_S
-            yield disk.move(len(command.data) + sum(map(len, command.values)), loop.now)
+            size_bytes = len(command.data) + sum(map(len, command.values))
+            yield from self.timing.watched(self._write_commit(size_bytes))
             committed = self._commit(Commit.decode(command.data, command.values))
             is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
             result = result or (_DOUBTFUL if is_doubtful else committed)
@@ -525,6 +560,16 @@ class ColdModel:
         else:
             self._tell(ColdLedgerDone(command.request_id, cbor2.dumps(result)))
         self.resume()
+
+    def _write_commit(self, size_bytes: int) -> Thread[None]:
+        loop = self._loop
+        disk = self.disk
+        stalled_at = loop.now
+        while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
+            disk.faulty_at = loop.now
+            yield STALL_STEP_S
+        yield from self.timing.limp(size_bytes, syncs=True)
+        yield disk.move(size_bytes, loop.now)
 
     def _commit(self, commit: Commit) -> Committed | Failure:
         disk = self.disk
@@ -540,3 +585,7 @@ class ColdModel:
         disk.evicted(ledger.keys(id for id, *_ in committed.evicted))
         self._loop.note(self._host.name, ledger.describe(commit, committed))
         return committed
+
+
+def _one_wait(seconds: float) -> Thread[None]:
+    yield seconds

@@ -37,6 +37,7 @@ from tiercluster.operations.parts import Part, bytes_of, pieces, read_part
 
 from .channel_model import End, Thread, connect, run_thread
 from .network import Host, Network
+from .timing_model import PIECE_SCALE
 
 if TYPE_CHECKING:
     from .cold_model import ColdModel
@@ -194,7 +195,7 @@ class PartsModel:
 
     def _sync(self, command: ColdSyncParts) -> Thread[None]:
         files = [*filter(None, map(self._disk.files.get, command.names.split()))]
-        yield from self._cold.operation(more_s=self._loop.uniform(0.0, SYNC_S))
+        yield from self._cold.operation(more_s=self._loop.uniform(0.0, SYNC_S), syncs=True)
         failure = self._cold.failure(writes=False)
         for file in files:
             file.is_synced |= file.is_whole and not failure
@@ -274,7 +275,8 @@ class PartsModel:
 
     def _at_disk(self, order: ColdMovePart, size_bytes: int) -> Thread[None]:
         self._disk.moves_piece()
-        operation = self._cold.operation(size_bytes, self._loop.uniform(0.0, PIECE_S))
+        more_s = self._loop.uniform(0.0, PIECE_S)
+        operation = self._cold.operation(size_bytes, more_s, scale=PIECE_SCALE)
         yield from self._with_notices(order, operation)
         if failure := self._cold.failure(writes=order.is_write, reads=not order.is_write):
             raise _DiskError(failure)

@@ -19,6 +19,7 @@ from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCommand,
+    ColdDelayed,
     ColdLedgerDone,
     ColdMovePart,
 )
@@ -178,7 +179,9 @@ class ShardSeat:
         if isinstance(answer, ColdLedgerDone):
             self._checkers.copies.judge_ledgers()
         self._cold_answers.append(answer)
-        if self._node.is_running:
+        # A report of delays only updates a figure, so it waits for the next turn. Waking the shard
+        # would draw a random number, and so change the course of every world with a busy disk.
+        if self._node.is_running and not isinstance(answer, ColdDelayed):
             self._wake(self._node.hop())
 
     def order(self, order: ShardOrder) -> None:

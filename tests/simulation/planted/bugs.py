@@ -66,6 +66,7 @@ from .quotas import QUOTA_BUGS
 from .returns import RETURN_BUGS
 from .single_server import SINGLE_SERVER_BUGS
 from .stalls import STALL_BUGS
+from .slow_disks import SLOW_DISK_BUGS
 from .stops import STOP_BUGS
 from .voters import VOTER_BUGS
 
@@ -169,6 +170,7 @@ BUGS: dict[str, Bug] = (
     | CHECK_BUGS
     | LOSS_BUGS
     | PROBE_BUGS
+    | SLOW_DISK_BUGS
     | LARGE_BUGS
     | LEDGER_BUGS
     | DOMAIN_BUGS

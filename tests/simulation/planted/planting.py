@@ -26,6 +26,7 @@ from tests.simulation.worlds.plan import (
     full_plan,
     idle_plan,
     large_plan,
+    limping_plan,
     moves_plan,
     numbered_keys,
     plan_of,
@@ -142,6 +143,7 @@ class Bug(NamedTuple):
     has_ordeals: bool = False  # likewise
     is_single: bool = False  # likewise
     has_busy_disks: bool = False  # likewise
+    has_limping_disks: bool = False  # likewise
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
     def plan(self, seed: int) -> Plan:
@@ -150,6 +152,8 @@ class Bug(NamedTuple):
     def _plan_of_its_kind(self, seed: int) -> Plan:
         if self.has_busy_disks:
             return busy_plan(plan_of(seed))
+        if self.has_limping_disks:
+            return limping_plan(plan_of(seed))
         if self.has_ordeals:
             return replace(precious_plan(plan_of(2 * seed)), seed=seed)
         if self.is_single:

@@ -123,6 +123,10 @@ ORDEALS = (
     *("disk_fails", "drain_disk", "drain_node", "roll", "crash"),
     *("pause", "join", "remove", "replace_disk"),
 )
+# The cases of `limping.LimpingDisks`: one disk limps, all do, one that the cluster needs does, or
+# a healthy one is busy.
+LIMPING = ("one", "one", "one", "all", "needed", "one", "busy")
+LIMPING_SHARE = 0.2  # of the usual worlds that neither start full nor have a single server
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +144,6 @@ class Plan:
     spikes: float
     faults: tuple[tuple[str, int], ...] = FAULTS  # with their weights
     victims: tuple[str, ...] = ()  # nodes that crash, stop and pause; none: all
-    compares: bool = False  # members compare their disks
     replicas: int = 2
     counts: float = 0.25  # share of calls on counters, fillers apart
     ends_partitioned: bool = False  # with two nodes that do not reach each other
@@ -167,6 +170,7 @@ class Plan:
     stock: int = 120  # the users' keys
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
+    limping: str = ""  # in place of faults; from LIMPING
     has_claims: bool = False  # clients fill and invalidate keys as cached functions do (`claimers`)
     has_large_values: bool = False  # clients write and read values in parts (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
@@ -280,6 +284,8 @@ def usual_plan(seed: int) -> Plan:
         return single_plan(plan_of(seed))
     if seed >= FIRST_FULL_SEED and Random(f"begins full {seed}").random() < 0.5:
         return precious_plan(plan_of(seed))
+    if seed >= FIRST_FULL_SEED and Random(f"limping {seed}").random() < LIMPING_SHARE:
+        return limping_plan(plan_of(seed))
     kind = {4: users_plan, 10: users_plan, 8: mixed_plan, 13: returns_plan}.get(seed % 16)
     return sometimes_in_domains(kind(plan_of(seed)) if kind else plan_of(seed))
 
@@ -306,7 +312,7 @@ def _special(plan: Plan, seed: int) -> Plan:
     replicas = Random(f"copies {seed}").choices((1, 2, 3), (2, 6, 3))[0]
     plan = replace(plan, replicas=replicas)
     if seed % 8 == 7:
-        return replace(plan, compares=True, rough_s=8.0, faults=SICK_DISKS)
+        return replace(plan, rough_s=8.0, faults=SICK_DISKS)
     if seed % 16 == 3:
         return roomy_plan(plan, late=seed // 16 % 2)
     if seed % 16 == 14:
@@ -408,7 +414,6 @@ def users_plan(plan: Plan) -> Plan:
         spikes=0.0,
         lags=0.0,
         snapshots=0.0,
-        compares=False,
         is_starved=False,
         ends_partitioned=False,
     )
@@ -438,12 +443,39 @@ def busy_plan(plan: Plan) -> Plan:
         faults=(("backup", 1),),
         fault_every_s=2.0,
         rough_s=10.0,
-        compares=True,
     )
     if not has_large_values:
         return plan
     plan = replace(plan, has_large_values=True, channels=CHANNELS[:1] * nodes, has_users=False)
     return replace(plan, keys=plan.keys[:8], has_surges=False, call_every_s=0.3, cold_bytes=2**23)
+
+
+def limping_plan(plan: Plan) -> Plan:
+    """Plan a world whose only fault is that disks are slow.
+
+    Any 14 seeds in a row have each case of LIMPING, with small values and with large ones.
+    """
+    random = Random(f"limping plan {plan.seed}")
+    limping = LIMPING[plan.seed % len(LIMPING)]
+    if limping == "needed":  # no other disk has its values, or too few others would be left
+        nodes, replicas = random.choice(((1, 2), (2, 2), (3, 1)))
+    else:
+        nodes, replicas = random.choice(((3, 2), (3, 2), (3, 3), (4, 2)))
+    busy = busy_plan(plan)
+    return replace(
+        busy,
+        limping=limping,
+        nodes=nodes,
+        replicas=replicas,
+        channels=busy.channels[:1] * nodes,
+        faults=(),
+        disk_bytes_per_s=math.inf,
+        clients=1,
+        stock=60,
+        has_surges=False,
+        call_every_s=0.3,
+        user_every_s=0.15,
+    )
 
 
 def returns_plan(plan: Plan) -> Plan:
@@ -664,7 +696,6 @@ def large_plan(plan: Plan) -> Plan:
         call_every_s=0.3,
         rough_s=6.0,
         is_starved=False,
-        compares=False,
     )
 
 
@@ -984,7 +1015,6 @@ def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
         fault_every_s=0.3,
         call_every_s=0.03,
         uses_wire=False,
-        compares=False,
         replicas=2,
         is_roomy=False,
         touches=False,

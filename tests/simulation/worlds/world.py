@@ -52,6 +52,7 @@ from .crashes import OUTAGE_S, Crashes
 from .directories import Directories
 from .idle import IdleCluster
 from .large_users import LargeUsers, scaled_down
+from .limping import LimpingDisks
 from .lost_domain import lose_domain
 from .nemesis import Nemesis
 from .ordeals import Ordeals
@@ -114,9 +115,6 @@ def _forget_rings() -> None:
     for computed in (*vars(routing).values(), *vars(key_slots).values()):
         if hasattr(computed, "cache_clear"):
             computed.cache_clear()
-
-
-FORGOTTEN_S = 3.0  # after which no figure of a sick disk is held against it
 
 
 class World:
@@ -255,6 +253,8 @@ class World:
         elif self.plan.crashes:
             crashes = Crashes(self, operators)
             self._wait(lambda: crashes.is_over, math.inf, "crashes")
+        elif self.plan.limping:
+            LimpingDisks(self).run()
         elif self.plan.absence:
             absences = Absences(self, operators)
             self._wait(lambda: absences.is_over, math.inf, "an absence")
@@ -342,7 +342,7 @@ class World:
     def _get_well(self, operators: Operators) -> None:
         """Wait for the operators' last requests, restart removed nodes, and restore everything."""
         healed_at = self.loop.now
-        self.loop.run(healed_at + (FORGOTTEN_S if self.plan.compares else 0.6))
+        self.loop.run(healed_at + 0.6)
         self._wait(lambda: self._is_decided(operators, healed_at), DECIDED_S, "operators")
         tier_map = self.consensus.state.map
         for node in self.nodes:
