@@ -147,6 +147,7 @@ nav:
           - internals/stories/08-a-void-ledger.md
           - internals/stories/09-a-disk-returns.md
           - internals/stories/10-arrears.md
+          - internals/stories/11-a-slow-disk.md
       - Simulation: internals/simulation.md
   - Design:
       - Overview: design/README.md

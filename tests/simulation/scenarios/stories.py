@@ -22,6 +22,8 @@ from unittest.mock import patch
 from tests import ROOT
 from tests.simulation.checkers import internals
 from tests.simulation.models.node_model import SimNode
+from tests.simulation.models.timing_model import Limp
+from tests.simulation.worlds.limping import keep_busy
 from tiercluster.cluster.protocol.messages import OpKind, ReplicaGet, Replicate, Request
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import TierclusterError
@@ -40,6 +42,7 @@ LONGEST_S = 40.0  # for any wait
 STEP_S = 0.002
 LOADED_S = 8.0  # longer than it takes to declare a disk hung
 QUEUE_S = 0.6
+LIMPING_SPEED = 0.04
 # No messages are held up, and no node skips a map. Only the story's own faults happen.
 CALM = {"spikes": 0.0, "lags": 0.0, "snapshots": 0.0, "clients": 2, "absence": "staged"}
 
@@ -136,7 +139,10 @@ class Story:
             case "hang", "cold":
                 node.disk.plan = FaultPlan("hang")
             case "load", "cold":
-                self._load(node, self._cluster.loop.now + LOADED_S)
+                loop = self._cluster.loop
+                keep_busy(loop, node, QUEUE_S, until=loop.now + LOADED_S)
+            case "slow", "cold":
+                node.disk.limp = Limp(LIMPING_SPEED)
             case "heal", "cold":
                 node.disk.heal()
             case "drain", _:
@@ -179,15 +185,6 @@ class Story:
         for first, second in product(inside, outside):
             self._cluster.network.cut(first, second)
             self._cluster.network.cut(second, first)
-
-    def _load(self, node: SimNode, until: float) -> None:
-        """Keep the queue of a disk QUEUE_S long, as another program's writes would."""
-        loop = self._cluster.loop
-        if loop.now < until:
-            node.disk.enqueue(
-                max(loop.now + QUEUE_S - max(node.disk.free_at, loop.now), 0), loop.now
-            )
-            loop.after(QUEUE_S / 10, self._load, node, until)
 
     def _settle(self) -> None:
         until = self._cluster.loop.now + LONGEST_S
@@ -311,7 +308,8 @@ def _changes_of(old: Member, new: Member) -> Iterator[str]:
         yield f"{new.id} is {new.lifecycle}"
     for was, tier in zip(old.tiers, new.tiers, strict=True):
         if was.state is not tier.state:
-            yield f"{new.id}/{tier.tier} is {tier.state}"
+            reason = " for being slow" if tier.is_slow else ""
+            yield f"{new.id}/{tier.tier} is {tier.state}{reason}"
     if old.is_placed != new.is_placed:
         yield f"{new.id} is placed" if new.is_placed else f"{new.id} is unplaced"
     if old.ledger_void_until != new.ledger_void_until:
