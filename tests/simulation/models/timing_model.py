@@ -170,7 +170,7 @@ class TimingModel:
     # --- speed tests ----------------------------------------------------------------------------
 
     def start_speed_test(self, request_id: int, failure: Failure | None) -> None:
-        """Queue a speed test for a thread of its own, or answer with ``failure`` if there is one."""
+        """Queue a speed test for its own thread, or answer with ``failure`` if there is one."""
         if failure is not None:
             self._tell(ColdFailed(request_id, failure, 0.0))
             return
