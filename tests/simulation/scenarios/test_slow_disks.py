@@ -90,13 +90,19 @@ def test_the_backfill_of_the_stand_ins_does_not_bring_a_slow_disk_back(make: Mak
 def test_the_backfill_of_a_new_member_does_not_bring_a_slow_disk_back(make: Make) -> None:
     cluster = with_slow_disk_out(make, nodes=4, voters=3, late=1, absence="staged")
     cluster.wait(3.0)
+    for node in cluster.named("134"):  # so that the backfill takes several seconds
+        keep_busy(cluster.loop, node, queue_s=1.5, until=cluster.loop.now + WATCHED_S)
     newcomer = cluster.nodes[3]
-    newcomer.disk.bytes_per_s = 8000
     newcomer.start()
 
+    def is_backfilling() -> bool:
+        member = cluster.consensus.state.map.member(newcomer.name)
+        return member is not None and member.backfilling
+
+    assert happens(cluster, is_backfilling, 10.0)
+    assert not returns(cluster, 4.0)
+    assert is_backfilling()
     assert not returns(cluster, WATCHED_S)
-    assert newcomer.is_stable_member
-    newcomer.disk.bytes_per_s = inf
     heal_and_check(cluster)
 
 
