@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tiercluster.node.cold.timing import (
     PERIOD_S,
     SAMPLE_S,
-    TEST_CHUNK_BYTES,
-    TEST_CHUNKS,
     TEST_LIMIT_S,
+    TEST_READS,
+    TEST_WRITES,
 )
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -185,29 +185,38 @@ class TimingModel:
         self._cold.resume()  # a close of the store may have waited
 
     def _run_speed_test(self, request_id: int) -> Thread[None]:
+        began = self._loop.now
+        timings = []
+        for sizes, writes in (TEST_WRITES, True), (TEST_READS, False):
+            outcome = yield from self._time_steps(sizes, writes=writes)
+            if isinstance(outcome, Failure):
+                self._loop.note(self._host.name, f"fails a speed test: {outcome.kind}")
+                self._tell(ColdFailed(request_id, outcome, self._loop.now - began))
+                return
+            timings.append(outcome)
+
+        writing, reading = timings
+        self._loop.note(self._host.name, f"has run a speed test in {self._loop.now - began:.3f} s")
+        self._tell(ColdSpeedTested(request_id, writing, reading))
+
+    def _time_steps(self, sizes: Sequence[int], *, writes: bool) -> Thread[DiskTiming | Failure]:
+        """Carry out the writing or the reading of a speed test. The last write is synced."""
         loop = self._loop
         began = loop.now
         before = self._traffic()
-        steps = [*["write"] * TEST_CHUNKS, "sync", *["read"] * TEST_CHUNKS]
 
-        failure = None
-        for step in steps:
-            size_bytes = 0 if step == "sync" else TEST_CHUNK_BYTES
+        for number, size_bytes in enumerate(sizes, start=1):
             yield from self._cold.stall()
             if self._disk.limp is not None:
-                yield from self.limp(size_bytes, syncs=step == "sync")
+                yield from self.limp(size_bytes, syncs=writes and number == len(sizes))
                 yield self._disk.enqueue(0.0, loop.now)  # behind the work of other programs
             else:
                 yield self._disk.enqueue(size_bytes / ORDINARY_BYTES_PER_S, loop.now)
-            failure = self._cold.failure(writes=step != "read")
-            failure = failure or self._cold.no_room(self._disk.used_bytes + 1)
-            if failure is not None or loop.now - began > TEST_LIMIT_S:
-                break
 
-        took_s = loop.now - began
-        if failure is not None:
-            loop.note(self._host.name, f"fails a speed test: {failure.kind}")
-            self._tell(ColdFailed(request_id, failure, took_s))
-        else:
-            loop.note(self._host.name, f"has run a speed test in {took_s:.3f} s")
-            self._tell(ColdSpeedTested(request_id, self._timing(took_s, before)))
+            failure = self._cold.failure(writes=writes)
+            failure = failure or self._cold.no_room(self._disk.used_bytes + 1)
+            if failure is not None:
+                return failure
+            if loop.now - began > TEST_LIMIT_S:
+                break
+        return self._timing(loop.now - began, before)

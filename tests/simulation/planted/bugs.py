@@ -65,8 +65,8 @@ from .probes import PROBE_BUGS
 from .quotas import QUOTA_BUGS
 from .returns import RETURN_BUGS
 from .single_server import SINGLE_SERVER_BUGS
-from .stalls import STALL_BUGS
 from .slow_disks import SLOW_DISK_BUGS
+from .stalls import STALL_BUGS
 from .stops import STOP_BUGS
 from .voters import VOTER_BUGS
 

@@ -1,6 +1,7 @@
 """Times the disk: how long it keeps the real work waiting, and how it does in a speed test.
 
-`failover/disk_speed.py` explains what the node makes of these figures.
+A speed test does not count as real work. `failover/disk_speed.py` explains what the node makes of
+these figures.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from .disk import Operations
 SAMPLE_S = 0.025  # an operation that is quicker than this never counts as waiting
 PERIOD_S = 1.0  # covered by one report
 
-TEST_BYTES = 2**20
-WRITE_BYTES = 2**19
-READ_BYTES = 2**18
+# The sizes of a speed test's steps. The first write is small, because a large one would keep a
+# crawling disk silent for so long that it counted as hung.
+KiB = 2**10
+TEST_WRITES = (128 * KiB, 384 * KiB, 512 * KiB)
+TEST_READS = (256 * KiB,) * 4
 TEST_LIMIT_S = 1.0  # after this, the writing or the reading skips its remaining steps
 
 
@@ -82,9 +85,9 @@ def run_speed_test(directory: str, faults: Faults) -> tuple[DiskTiming, DiskTimi
     Raises:
         OSError: The disk has failed, or is full.
     """
-    chunk = os.urandom(WRITE_BYTES)  # which no file system can compress
+    noise = memoryview(os.urandom(max(TEST_WRITES)))  # which no file system can compress
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
-        writing = _time_steps(directory, _write_in_steps(file.fileno(), chunk, faults))
+        writing = _time_steps(directory, _write_in_steps(file.fileno(), noise, faults))
         reading = _time_steps(directory, _read_in_steps(file.fileno(), faults))
     return writing, reading
 
@@ -105,18 +108,22 @@ def _time_steps(directory: str, steps: Iterator[int]) -> DiskTiming:
     return DiskTiming(took_s, traffic.operations, max(traffic.moved_bytes, moved_bytes))
 
 
-def _write_in_steps(fd: int, chunk: bytes, faults: Faults) -> Iterator[int]:
-    for offset in range(0, TEST_BYTES, WRITE_BYTES):
+def _write_in_steps(fd: int, noise: memoryview, faults: Faults) -> Iterator[int]:
+    offset = 0
+    for size_bytes in TEST_WRITES:
         faults.before_io(writes=True)
-        write_all(fd, chunk, offset)
-        write_back(fd, offset, len(chunk))
-        yield len(chunk)
+        write_all(fd, noise[:size_bytes], offset)
+        write_back(fd, offset, size_bytes)
+        offset += size_bytes
+        yield size_bytes
     sync_file(fd)
 
 
 def _read_in_steps(fd: int, faults: Faults) -> Iterator[int]:
     drop_cached(fd)
     stop_readahead(fd)
-    for offset in range(0, TEST_BYTES, READ_BYTES):
+    offset = 0
+    for size_bytes in TEST_READS:
         faults.before_io(writes=False)
-        yield len(os.pread(fd, READ_BYTES, offset))
+        yield len(os.pread(fd, size_bytes, offset))
+        offset += size_bytes

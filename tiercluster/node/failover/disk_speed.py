@@ -3,8 +3,8 @@
 The latency of an operation says little, because a healthy disk with a long queue is late too. So
 the time that the node has waited is compared with the *allowance*: the time that the slowest
 acceptable disk would have needed for all that this disk did meanwhile, for any program. The ratio
-of the two is the disk's *slowness*. It does not depend on the load, so it can be compared between
-nodes. An SSD has less than 0.1, a spinning disk about 0.5, and anything above 1 is slow.
+of the two is the disk's *slowness*. A longer queue does not raise it, so it can be compared between
+nodes. A healthy disk stays well below 1, and anything above 1 is slow.
 """
 
 from __future__ import annotations

@@ -1,18 +1,17 @@
 """Decides whether this node's disk is so slow that the cluster is better off without it. Pure.
 
-    real work lags --> speed tests --one passes, and the work no longer lags--> nothing happens
-                         |
-                         '--all fail for SUSTAIN_S, and two peers are much faster--> taken out
-    taken out --> speed tests --one passes--> the usual probes bring the disk back, with its data
+    real work lags --> investigation --> NORMAL, and the work no longer lags: it ends
+                             |
+                             '--> FAR_SLOWER, and slow for SUSTAIN_S: the disk is taken out
+    taken out --> the investigation goes on --> NORMAL: probes bring the disk back, with its data
 
 Real work raises the suspicion (`failover/disk_speed.py`), but cannot settle it. Clients soon avoid
-a slow disk, which then has no work to be judged by, and its peers may be idle too. So a suspected
-disk is given a *speed test* about once a second, and a few peers are asked to run the same test.
-The test fails if the disk is both slow and SLOWER_THAN_PEERS times slower than those peers.
-Writing and reading are compared separately, because a disk may be slow in only one of them.
+a slow disk, which then has no work to be judged by, and its peers may be idle too. So during an
+*investigation* the node runs a speed test about once a second, and asks a few peers to run the same
+test. Writing and reading are compared separately, because a disk may be slow in only one of them.
 
-A slow disk is better than none. If the cluster cannot do without it, it is only reported, and is
-spared the tests.
+A slow disk is better than none. While the cluster cannot do without the disk, there is no
+investigation: a disk in service is only reported, and a disk that is out may return.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from statistics import median
 
@@ -39,46 +39,42 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.failover.disk_speed import MAX_SLOWNESS, DiskSpeed, slowness_of
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.entries.cold_queue import TRANSFER_S, ColdQueue, ColdResult
-from tiercluster.tiermap import (
-    AdminState,
-    Member,
-    Tier,
-    TierRef,
-    has_working_disk,
-    refusal_of_slow,
-)
+from tiercluster.tiermap import AdminState, Member, Tier, TierRef, has_working_disk, refusal_of_slow
 
 SUSTAIN_S = 8.0  # for how long a disk must be slow, without a break
+MIN_SLOW_TESTS = 2  # because a single stall can make one test take as long as it likes
 SLOWER_THAN_PEERS = 5.0  # times their median
 MIN_PEERS = 2  # with a single peer, nobody can tell which of the two is unusual
 MAX_PEERS = 4
-MIN_FAILED_TESTS = 2  # because a single stall can make one test take as long as it likes
 
 # A disk may stay slow for days, so the pause between two tests grows with their number.
 MIN_PAUSE_S = 1.0
 MAX_PAUSE_S = 30.0
 PAUSE_PER_TEST_S = 0.1
+
 RETEST_S = 5.0  # a peer's query starts a new test if the last one is older than this
-REMEMBERED_RESULTS = 3
+REMEMBERED_RESULTS = 3  # a peer is told the best of these
 RESULT_LIFETIME_S = REMEMBERED_RESULTS * MAX_PAUSE_S
 
 
-@dataclass(frozen=True, slots=True)
-class _TestResult:
-    """The outcome of a speed test. ``slowness`` is None after an error, such as a full disk."""
+class _Verdict(Enum):
+    """What the latest speed test says about a disk under investigation."""
 
-    slowness: Slowness | None
-    ended_at: float
+    UNTESTED = auto()
+    NORMAL = auto()  # it is fast enough, or its peers are not much faster
+    SLOW = auto()  # but too few peers have answered for a comparison
+    FAR_SLOWER = auto()  # than its peers
 
 
 @dataclass(slots=True)
-class _Suspicion:
+class _Investigation:
     """What has been found out since the disk came under suspicion.
 
     Attributes:
+        slow_since: When the investigation began, or when a test was last fast enough.
         tests: The number of speed tests that have ended.
         slow_tests: How many of the latest tests were slow, in a row.
-        slow_since: When the suspicion began, or when a test was last fast enough.
+        slow_result: The result of the latest test, if that was slow.
         peers: The slowness that each peer has last reported.
     """
 
@@ -86,6 +82,7 @@ class _Suspicion:
     next_test_at: float
     tests: int = 0
     slow_tests: int = 0
+    slow_result: Slowness | None = None
     peers: dict[str, Slowness] = field(default_factory=dict)
 
     @property
@@ -95,8 +92,68 @@ class _Suspicion:
             return None
         return _combine(list(self.peers.values()), median)
 
-    def is_confirmed(self, now: float) -> bool:
-        return self.slow_tests >= MIN_FAILED_TESTS and now >= self.slow_since + SUSTAIN_S
+    @property
+    def verdict(self) -> _Verdict:
+        if self.tests == 0:
+            return _Verdict.UNTESTED
+        if self.slow_result is None:
+            return _Verdict.NORMAL
+        if self.peers_slowness is None:
+            return _Verdict.SLOW
+        if _is_far_slower(self.slow_result, self.peers_slowness):
+            return _Verdict.FAR_SLOWER
+        return _Verdict.NORMAL
+
+    def has_stayed_slow(self, now: float) -> bool:
+        """Return whether all tests have been slow for SUSTAIN_S, whatever the peers say."""
+        return self.slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + SUSTAIN_S
+
+    def record_result(self, slowness: Slowness, now: float) -> None:
+        if max(slowness.writing, slowness.reading) > MAX_SLOWNESS:
+            self.slow_tests += 1
+            self.slow_result = slowness
+        else:
+            self._clear_disk(now)
+        self._schedule_next_test(now)
+
+    def record_error(self, failure: Failure, now: float) -> None:
+        """Record a test that has failed. Errors themselves are left to the circuit breaker."""
+        if failure.kind is FailureKind.TIMEOUT:
+            return  # the disk hangs, so the next test decides
+
+        # A dying disk is often slow and makes occasional errors, so an error leaves a slow result
+        # in force. A full disk is the exception, because it may never have room for another test.
+        if failure.kind is FailureKind.NO_SPACE or self.slow_result is None:
+            self._clear_disk(now)
+        self._schedule_next_test(now)
+
+    def record_reply(self, node: str, reply: Reply | None, now: float) -> None:
+        """Record a peer's slowness. A peer that has not answered keeps its earlier figure."""
+        if reply is None or not isinstance(reply.fields, SlownessReply):
+            return
+        if reply.fields.slowness is not None:
+            self.peers[node] = reply.fields.slowness
+
+    def forget_peers_except(self, nodes: list[str]) -> None:
+        self.peers = {node: slowness for node, slowness in self.peers.items() if node in nodes}
+
+    def _clear_disk(self, now: float) -> None:
+        self.slow_tests = 0
+        self.slow_result = None
+        self.slow_since = now
+
+    def _schedule_next_test(self, now: float) -> None:
+        self.tests += 1
+        pause_s = min(max(self.tests * PAUSE_PER_TEST_S, MIN_PAUSE_S), MAX_PAUSE_S)
+        self.next_test_at = now + pause_s
+
+
+@dataclass(frozen=True, slots=True)
+class _TestResult:
+    """The outcome of a speed test. ``slowness`` is None after an error, such as a full disk."""
+
+    slowness: Slowness | None
+    ended_at: float
 
 
 class SlowDisk(Job):
@@ -114,7 +171,7 @@ class SlowDisk(Job):
         self._settings = settings
         self._speed = DiskSpeed()
         self._lagging_since: float | None = None
-        self._suspicion: _Suspicion | None = None
+        self._investigation: _Investigation | None = None
         self._results = deque[_TestResult](maxlen=REMEMBERED_RESULTS)  # the latest last
         self._is_testing = False
         self._is_peer_waiting = False
@@ -133,12 +190,15 @@ class SlowDisk(Job):
         """
         if not self._results or now > self._results[-1].ended_at + RETEST_S:
             self._is_peer_waiting = True
+
         recent = [
             result.slowness
             for result in self._results
             if result.slowness is not None and now <= result.ended_at + RESULT_LIFETIME_S
         ]
-        return SlownessReply(_combine(recent, min) if recent else None)
+        if not recent:
+            return SlownessReply(None)
+        return SlownessReply(_combine(recent, min))
 
     def tick(self, now: float) -> None:
         if not self._speed.is_lagging(now):
@@ -146,16 +206,16 @@ class SlowDisk(Job):
         elif self._lagging_since is None:
             self._lagging_since = now
 
-        if not self._is_suspected():
-            self._suspicion = None
-        elif self._suspicion is None:
-            self._suspicion = _Suspicion(slow_since=now, next_test_at=now)
+        if not self._needs_investigation():
+            self._investigation = None
+        elif self._investigation is None:
+            self._investigation = _Investigation(slow_since=now, next_test_at=now)
 
-        is_due = self._suspicion is not None and now >= self._suspicion.next_test_at
+        is_due = self._investigation is not None and now >= self._investigation.next_test_at
         if (is_due or self._is_peer_waiting) and not self._is_testing:
             self._start_test(now)
 
-    # --- the verdict ----------------------------------------------------------------------------
+    # --- findings -------------------------------------------------------------------------------
 
     def waiting_share(self, now: float) -> float:
         """Return the share of the last few seconds in which the disk has kept work waiting."""
@@ -163,57 +223,46 @@ class SlowDisk(Job):
 
     @property
     def must_stay_out(self) -> bool:
-        """Whether a disk that is out of service has yet to pass a speed test."""
-        return self._suspicion is not None and not self._has_passed(self._suspicion)
+        """Whether the disk is under investigation, and no speed test has cleared it."""
+        investigation = self._investigation
+        return investigation is not None and investigation.verdict is not _Verdict.NORMAL
 
     def report(self, now: float) -> SlowDiskReport | None:
-        """Return a report if the disk is in service and has been slow for SUSTAIN_S."""
+        """Return a report if the disk is in service, and has been slow for SUSTAIN_S."""
         me = self._view.me
         if me is None or not me.tier(Tier.COLD).is_readable:
             return None
 
-        suspicion = self._suspicion
-        if suspicion is None or not suspicion.is_confirmed(now):
-            has_lagged = self._lagging_since is not None and now >= self._lagging_since + SUSTAIN_S
-            if not has_lagged:
-                return None
-            return SlowDiskReport(stays_because=self._refusal(me) or "no speed test confirms it")
+        if self._investigation is not None and self._investigation.has_stayed_slow(now):
+            return self._report_speed_tests(self._investigation, me)
+        if self._lagging_since is not None and now >= self._lagging_since + SUSTAIN_S:
+            return SlowDiskReport(stays_because=self._why_needed(me) or "no speed test confirms it")
+        return None
 
-        stays_because: str | None
-        if suspicion.peers_slowness is None:
-            stays_because = f"fewer than {MIN_PEERS} other nodes have reported their disks' speed"
-        elif self._has_passed(suspicion):
-            stays_because = "the disks of other nodes are not much faster"
-        else:
-            stays_because = self._refusal(me)
+    def _report_speed_tests(self, investigation: _Investigation, me: Member) -> SlowDiskReport:
+        match investigation.verdict:
+            case _Verdict.FAR_SLOWER:
+                reason = self._why_needed(me)
+            case _Verdict.SLOW:
+                reason = f"fewer than {MIN_PEERS} other nodes have reported their disks' speed"
+            case _:
+                reason = "the disks of other nodes are not much faster"
         return SlowDiskReport(
-            stays_because=stays_because,
-            slowness=self._results[-1].slowness,
-            peers_slowness=suspicion.peers_slowness,
+            stays_because=reason,
+            slowness=investigation.slow_result,
+            peers_slowness=investigation.peers_slowness,
         )
 
-    def _is_suspected(self) -> bool:
-        """Return whether the disk needs speed tests, to decide if it should be out of service."""
+    def _needs_investigation(self) -> bool:
         me = self._view.me
         if me is None:
             return False
-        is_unresolved = self._suspicion is not None and not self._has_passed(self._suspicion)
-        has_cause = is_unresolved or self._lagging_since is not None or me.tier(Tier.COLD).is_slow
-        return has_cause and self._refusal(me) is None
+        is_lagging = self._lagging_since is not None
+        is_suspected = is_lagging or self.must_stay_out or me.tier(Tier.COLD).is_slow
+        return is_suspected and self._why_needed(me) is None
 
-    def _has_passed(self, suspicion: _Suspicion) -> bool:
-        """Return whether the latest speed test speaks against the suspicion."""
-        if suspicion.tests == 0:
-            return False
-        slowness = self._results[-1].slowness
-        if slowness is None:
-            return True  # errors are left to the circuit breaker and the probes
-        if suspicion.peers_slowness is None:
-            return not _is_slow(slowness)
-        return not _is_far_slower(slowness, suspicion.peers_slowness)
-
-    def _refusal(self, me: Member) -> str | None:
-        """Return why slowness cannot keep the disk out of service, or None if it can."""
+    def _why_needed(self, me: Member) -> str | None:
+        """Return why the disk must be used however slow it is, or None if it need not be."""
         record = me.tier(Tier.COLD)
         if not self._settings.eject:
             return "slowness.eject is off"
@@ -222,8 +271,8 @@ class SlowDisk(Job):
         if self._view.map.relies_on_disk(me.id):
             return "it may have the only copies of some values"
         if not record.is_usable:
-            # The map's stricter rule is only for taking a disk out. The members that then take
-            # over its copies backfill, and that must not bring it back.
+            # The map's stricter rule is only for taking a disk out. It refuses while a new member
+            # backfills, for example, which is no reason to bring a slow disk back.
             return None
         return refusal_of_slow(self._view.map, TierRef(me.id, Tier.COLD)) or None
 
@@ -236,30 +285,24 @@ class SlowDisk(Job):
 
     def _test_ended(self, outcome: ColdResult, now: float) -> None:
         self._is_testing = False
-        if isinstance(outcome, Failure) and outcome.kind is FailureKind.TIMEOUT:
-            return  # the disk hangs, so the next test decides
+        investigation = self._investigation
 
-        slowness = None
-        if isinstance(outcome, ColdSpeedTested):
-            slowness = Slowness(slowness_of(outcome.writing), slowness_of(outcome.reading))
-        self._results.append(_TestResult(slowness, ended_at=now))
-        suspicion = self._suspicion
-        if suspicion is None:
+        if isinstance(outcome, Failure):
+            self._results.append(_TestResult(slowness=None, ended_at=now))
+            if investigation is not None:
+                investigation.record_error(outcome, now)
             return
 
-        suspicion.tests += 1
-        pause_s = min(max(suspicion.tests * PAUSE_PER_TEST_S, MIN_PAUSE_S), MAX_PAUSE_S)
-        suspicion.next_test_at = now + pause_s
+        assert isinstance(outcome, ColdSpeedTested)
+        slowness = Slowness(slowness_of(outcome.writing), slowness_of(outcome.reading))
+        self._results.append(_TestResult(slowness, ended_at=now))
+        if investigation is not None:
+            investigation.record_result(slowness, now)
+            if investigation.slow_result is not None:
+                self._ask_peers(investigation, now)
 
-        if slowness is not None and _is_slow(slowness):
-            suspicion.slow_tests += 1
-            self._ask_peers(suspicion, now)
-        else:
-            suspicion.slow_tests = 0
-            suspicion.slow_since = now
-
-    def _ask_peers(self, suspicion: _Suspicion, now: float) -> None:
-        """Ask a few members with working disks for their slowness, and forget all others."""
+    def _ask_peers(self, investigation: _Investigation, now: float) -> None:
+        """Ask a few members with working disks for their slowness."""
         me = self._view.me
         if me is None:
             return
@@ -267,15 +310,10 @@ class SlowDisk(Job):
         others.sort(key=lambda member: member.machine == me.machine)  # these may share our disk
         asked = [member.id for member in others[:MAX_PEERS]]
 
-        for node in suspicion.peers.keys() - asked:
-            del suspicion.peers[node]
+        investigation.forget_peers_except(asked)
         for node in asked:
-            finish = partial(_note_reply, suspicion, node)
-            self._peers.send(node, Kind.PEER_SLOWNESS, SlownessQuery(), b"", finish, now)
-
-
-def _is_slow(slowness: Slowness) -> bool:
-    return max(slowness.writing, slowness.reading) > MAX_SLOWNESS
+            record_reply = partial(investigation.record_reply, node)
+            self._peers.send(node, Kind.PEER_SLOWNESS, SlownessQuery(), b"", record_reply, now)
 
 
 def _is_far_slower(ours: Slowness, theirs: Slowness) -> bool:
@@ -291,11 +329,3 @@ def _combine(results: list[Slowness], choose: Callable[[list[float]], float]) ->
         writing=choose([result.writing for result in results]),
         reading=choose([result.reading for result in results]),
     )
-
-
-def _note_reply(suspicion: _Suspicion, node: str, reply: Reply | None, now: float) -> None:
-    """Record a peer's slowness. A peer that does not answer in time keeps its earlier figure."""
-    if reply is None or not isinstance(reply.fields, SlownessReply):
-        return
-    if reply.fields.slowness is not None:
-        suspicion.peers[node] = reply.fields.slowness

@@ -13,7 +13,7 @@ import pytest
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster.node.cold import timing
 from tiercluster.node.cold.disk import Operations
-from tiercluster.node.cold.timing import TEST_BYTES, DelayReporter, run_speed_test
+from tiercluster.node.cold.timing import DelayReporter, run_speed_test
 from tiercluster.node.common.cold_messages import ColdDelayed
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 from tiercluster.platforms.disks import DiskTraffic
@@ -89,10 +89,10 @@ class VirtualDisk:
 def test_a_speed_test_times_writing_and_reading_separately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk = VirtualDisk(monkeypatch, [0.25] * 2 + [0.0625] * 4)
+    disk = VirtualDisk(monkeypatch, [0.125, 0.125, 0.25] + [0.0625] * 4)
     writing, reading = run_speed_test(str(tmp_path), disk.faults)
-    assert (writing.waited_s, writing.moved_bytes) == (0.5, TEST_BYTES)
-    assert (reading.waited_s, reading.moved_bytes) == (0.25, TEST_BYTES)
+    assert (writing.waited_s, writing.moved_bytes) == (0.5, 2**20)
+    assert (reading.waited_s, reading.moved_bytes) == (0.25, 2**20)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -101,8 +101,8 @@ def test_a_speed_test_of_a_crawling_disk_ends_early(
 ) -> None:
     disk = VirtualDisk(monkeypatch, [4.0] * 6)
     writing, reading = run_speed_test(str(tmp_path), disk.faults)
-    assert (writing.waited_s, writing.moved_bytes) == (4.0, timing.WRITE_BYTES)
-    assert (reading.waited_s, reading.moved_bytes) == (4.0, timing.READ_BYTES)
+    assert (writing.waited_s, writing.moved_bytes) == (4.0, timing.TEST_WRITES[0])
+    assert (reading.waited_s, reading.moved_bytes) == (4.0, timing.TEST_WRITES[0])
 
 
 def test_a_speed_test_of_a_full_disk_fails_and_leaves_no_file(tmp_path: Path) -> None:

@@ -297,9 +297,14 @@ def test_a_slow_disk_stays_out_while_others_backfill_but_not_once_another_fails(
 
 
 @pytest.mark.parametrize(
-    ("failure", "stays_out"), [(GIVEN_UP, True), (Failure(FailureKind.NO_SPACE, "full"), False)]
+    ("failure", "stays_out"),
+    [
+        (GIVEN_UP, True),
+        (Failure(FailureKind.IO_ERROR, "a bad sector"), True),
+        (Failure(FailureKind.NO_SPACE, "full"), False),
+    ],
 )
-def test_a_test_that_hangs_does_not_pass_and_other_errors_are_left_to_the_probes(
+def test_a_test_that_fails_does_not_clear_a_slow_disk_unless_that_is_full(
     failure: Failure, stays_out: bool
 ) -> None:
     node = taken_out()
