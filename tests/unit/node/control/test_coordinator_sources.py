@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from tiercluster.node.common.latency import IDLE
 
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
@@ -318,7 +317,7 @@ def test_a_node_that_leaves_its_cluster_with_last_copies_logs_it(
     for node in others:
         world.commit(join(node))
     tiers = (TierStats(0, 0, 0, 0, 0),) * 3
-    world.tell(ShardStats(tiers, (("last_copies", 7),), ("closed",) * 3, (IDLE,) * 3))
+    world.tell(ShardStats(tiers, (("last_copies", 7),), ("closed",) * 3))
     world.tell(StopRequested())
     assert [facts["values"] for facts in world.logged("stops_with_last_copies")] == logged
 
