@@ -7,6 +7,7 @@ import os
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import zmq
@@ -26,8 +27,8 @@ from tiercluster.values.serialization import Large, Metadata
 
 from . import scans
 from .large.download import Download
-from .large.transfer import Access, Transfer
-from .large.upload import Upload, in_haste, store
+from .large.transfer import Access, Transfer, UploadQueue
+from .large.upload import Upload, store
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
 from .protocol.routing import Router
@@ -77,7 +78,8 @@ class ClusterStore(Store):
         self.seeds = seeds
         self.keys = keys
         self.access = Access(timeout, is_proxied=bool(proxy_of(seeds)))
-        self._hasty_access = in_haste(self.access)
+        # Values that also fit an entry do not queue behind the uploads of huge values.
+        self._medium_access = replace(self.access, uploads=UploadQueue())
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
         self.inline_bytes = bytes_of(INLINED_PIECES)  # these bypass the disk cache, as entries do
@@ -112,12 +114,12 @@ class ClusterStore(Store):
     # --- connections ----------------------------------------------------------------------------
 
     def connect(self) -> Pool:
-        return self._register(Pool(self.seeds, self.keys))
+        return self._register(Pool(self.seeds, self.keys, speeds=self.access.speeds))
 
     def connect_async(self) -> interface.AsyncConnection:
         from .session.event_loop import Loops  # noqa: PLC0415 - a blocking client needs no asyncio
 
-        return self._register(Loops(self.seeds, self.keys))
+        return self._register(Loops(self.seeds, self.keys, self.access.speeds))
 
     def _register(self, connection: C) -> C:
         self._connections = [*(ref for ref in self._connections if ref()), weakref.ref(connection)]
@@ -246,15 +248,16 @@ class ClusterStore(Store):
         return least_s > FAR_S and not any(link.path.is_near for link in links)
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        return store(self._hasty_access if value.may_be_entry else self.access, key, value, commit)
+        access = self._medium_access if value.may_be_entry else self.access
+        return store(access, key, value, commit)
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload:
         return Upload(self.access, key, metadata, MAX_PAUSE_S)
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
-        download = Download(self.access, router_of(read), key, manifest)
+        download = Download(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
-            download.avoid_owner()  # it would have sent the value if it could
+            download.avoid_owner(read)
         if self._disk_cache is None:
             self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.is_far else INLINED_PIECES)
             return download
@@ -265,7 +268,7 @@ class ClusterStore(Store):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        transfer = Transfer(self.access, router_of(read))
+        transfer = Transfer(self.access, read)
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()
             return set() if (yield from transfer.is_whole(key, manifest, use)) else {key}

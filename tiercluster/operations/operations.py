@@ -65,6 +65,7 @@ NEAR: Final = Path()
 class Patience(IntEnum):
     """Whether a call waits until its deadline for unreachable nodes, which may be restarting."""
 
+    HURRIED = -1  # no, and a node that asks the call to wait does not extend its timeout either
     NONE = 0
     ONCE = 1  # not if an earlier call has waited in vain
     ALWAYS = 2
@@ -168,6 +169,11 @@ class GetOp(Operation):
     def left_out(self) -> set[bytes]:
         """The keys that were skipped because their values did not fit the reply (``is_short``)."""
         return set()
+
+    @cached_property
+    def answer_times(self) -> dict[str, float]:
+        """The seconds that each member took to answer. Quick answers may be left out."""
+        return {}
 
     def fill(
         self,
@@ -289,6 +295,12 @@ class OnceStoreOp(StoreOp):
 
     is_repeatable = False
     is_set = False
+
+
+class FillOp(OnceStoreOp):
+    """A conditional write of a value that was computed after a miss. The store may decline it."""
+
+    is_fill = True
 
 
 class _FlagsOp(Operation):

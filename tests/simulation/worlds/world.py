@@ -24,6 +24,7 @@ from tests.simulation.models.consensus_model import USUAL_LAGS, Consensus, Etcd
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
+from tests.simulation.models.stalled_logs import ConsensusWithStalls
 from tests.simulation.models.voters_model import ConsensusOfGroups
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
@@ -51,6 +52,7 @@ from .crashes import OUTAGE_S, Crashes
 from .directories import Directories
 from .idle import IdleCluster
 from .large_users import LargeUsers, scaled_down
+from .limping import LimpingDisks
 from .lost_domain import lose_domain
 from .nemesis import Nemesis
 from .ordeals import Ordeals
@@ -59,6 +61,7 @@ from .precious import PreciousUsers
 from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
 from .single_server import OPEN_S, SingleServer
+from .stalls import stall_the_leader
 from .trials import Trials
 from .users import Users
 from .workload import TIMEOUTS_S, Operators, Workload
@@ -114,9 +117,6 @@ def _forget_rings() -> None:
             computed.cache_clear()
 
 
-FORGOTTEN_S = 3.0  # after which no figure of a sick disk is held against it
-
-
 class World:
     """``run`` raises Violation, or returns when all is well."""
 
@@ -143,6 +143,8 @@ class World:
         parts = self.loop, self.network, self.checkers.committed
         if self.plan.voters:
             return ConsensusOfGroups(*parts, self.plan.names[: self.plan.voters])
+        if self.plan.has_stalls:
+            return ConsensusWithStalls(*parts)
         return Etcd(*parts) if self.plan.is_on_etcd else Consensus(*parts)
 
     def _node(self, name: str) -> SimNode:
@@ -233,6 +235,8 @@ class World:
                 self._prove_partitioned()
             if self.plan.loses_domain:
                 lose_domain(self)
+            if self.plan.has_stalls:
+                stall_the_leader(self)
             if directories is not None:
                 directories.prove()
             if self.plan.trial:
@@ -249,6 +253,8 @@ class World:
         elif self.plan.crashes:
             crashes = Crashes(self, operators)
             self._wait(lambda: crashes.is_over, math.inf, "crashes")
+        elif self.plan.limping:
+            LimpingDisks(self).run()
         elif self.plan.absence:
             absences = Absences(self, operators)
             self._wait(lambda: absences.is_over, math.inf, "an absence")
@@ -336,7 +342,7 @@ class World:
     def _get_well(self, operators: Operators) -> None:
         """Wait for the operators' last requests, restart removed nodes, and restore everything."""
         healed_at = self.loop.now
-        self.loop.run(healed_at + (FORGOTTEN_S if self.plan.compares else 0.6))
+        self.loop.run(healed_at + 0.6)
         self._wait(lambda: self._is_decided(operators, healed_at), DECIDED_S, "operators")
         tier_map = self.consensus.state.map
         for node in self.nodes:

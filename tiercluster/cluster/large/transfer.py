@@ -10,7 +10,10 @@ timeout without progress or a sign of life. Only unanswered requests, channels a
 time up, so a client that is short of CPU time does not take its own delays for an outage.
 
 A member whose queue stands still is left quickly the first time. After that, or if there is no
-other, the transfer waits while that member's disk works.
+other, the transfer waits while that member's disk works. The upload of a value that also fits an
+entry never waits like this, since memory can take the value.
+
+A hurried transfer (`Patience.HURRIED`) also has an `Allowance`, which only moving bytes refill.
 """
 
 from __future__ import annotations
@@ -36,16 +39,18 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
+from tiercluster.cluster.protocol.speeds import PROOF_S, Speeds
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.operations.interface import Stalled
-from tiercluster.operations.operations import NEAR, Path
+from tiercluster.operations.interface import NotKept, Stalled
+from tiercluster.operations.operations import NEAR, Operation, Path, Patience
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import ChannelWork, Pause, Procedure
 from tiercluster.tiermap import TierMap
 
+from .allowance import Allowance
 from .channels import Channel, NotOpened, Timeouts, connect
 from .placement import Placement
 from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
@@ -69,6 +74,7 @@ RELAY_S = 2.0
 # `RoundTrip.slack_s`, because each attempt to connect costs more.
 DETOUR_SLACKS = 10
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
+CHECKS = 3  # how often a call checks its channels in the time that it gives a slow member
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
@@ -80,6 +86,10 @@ def _as_stalled(error: TierclusterError) -> TierclusterError:
 @lru_cache(1)
 def _placement_of(router: Router) -> Placement:
     return Placement(router.tier_map)
+
+
+class DiskTooSlow(NotKept):
+    """An upload has not waited for a slow or failing disk, because the value also fits an entry."""
 
 
 class DiskSizes:
@@ -148,17 +158,16 @@ class Access:
         timeout: The seconds without progress after which a transfer fails.
         is_proxied: The client uses a proxy. It then opens no extra TCP connections for transfers,
             because they would only share the proxy's connection.
-        is_hasty: Give up at a member's first failure, and wait no longer for one that is busy.
     """
 
     timeout: float
     is_proxied: bool = False
-    is_hasty: bool = False
     channels: IdleChannels[Channel] = field(
         default_factory=lambda: IdleChannels(methodcaller("close"))
     )
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
+    speeds: Speeds = field(default_factory=Speeds)
     uploads: UploadQueue = field(default_factory=UploadQueue)
 
 
@@ -195,8 +204,12 @@ class Job:
 
     Attributes:
         reused: The idle channel for which the ticket was issued, if any.
-        channel: After `run`, the channel, which is still open if the transfer has succeeded.
+        channel: The channel, once it is open. It stays open if the transfer has succeeded.
         error: After `run`, None if the transfer has succeeded.
+        moved_bytes: After `run`, the bytes that were sent or received.
+        opened_at: When the channel was ready for the bytes.
+        ended_at: When `run` returned.
+        is_abandoned: The job was stopped by `abandon`, so its error is not the member's fault.
     """
 
     node: str
@@ -208,31 +221,78 @@ class Job:
     channel: Channel | None = None
     error: BaseException | None = None
     moved_bytes: int = 0
+    opened_at: float | None = None
+    ended_at: float | None = None
+    is_abandoned: bool = False
+    # Keeps `abandon` away from a socket that is being closed.
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def bytes_so_far(self) -> int:
+        """The bytes moved until now. Once the job has ended, another may be using its channel."""
+        if self.channel is not None and self.opened_at is not None and self.ended_at is None:
+            return self.channel.moved_bytes
+        return self.moved_bytes
+
+    def open_s(self, now: float) -> float:
+        """Return for how long the job has had its channel."""
+        if self.opened_at is None:
+            return 0.0
+        until = now if self.ended_at is None else self.ended_at
+        return until - self.opened_at
 
     def run(self) -> None:
         try:
-            self.channel = connect(self.address, self.ticket, self.timeouts, self.reused)
-            self.work(self.channel)
+            channel = connect(self.address, self.ticket, self.timeouts, self.reused)
+            with self._lock:
+                self.channel = channel
+                self.opened_at = monotonic()
+            if not self.is_abandoned:
+                self.work(channel)
         except Exception as error:  # noqa: BLE001 - `Transfer.run` raises what it does not expect
             self.error = error.with_traceback(None) if isinstance(error, OSError) else error
-        if self.channel is not None:
-            self.moved_bytes = self.channel.moved_bytes
-            if self.error is not None:
+
+        with self._lock:
+            self.moved_bytes = self.bytes_so_far
+            self.ended_at = monotonic()
+            if self.is_abandoned and self.error is None:
+                self.error = ConnectionAbortedError("the transfer was abandoned")
+            if self.channel is not None and self.error is not None:
                 self.channel.close()
+
+    def abandon(self) -> None:
+        """Make `run` return soon, unless it has already. Another thread calls this."""
+        with self._lock:
+            if self.ended_at is not None:
+                return
+            self.is_abandoned = True
+            if self.channel is not None:
+                self.channel.discard_unsent()
+                self.channel.interrupt()
 
 
 class Transfer:
     """The state of one upload or download: its timeout, its tier map and the members' failures.
 
-    ``router`` is the routing table that the call's latest operation used.
+    Args:
+        access: The client's settings and shared state.
+        latest: The call's latest operation, whose routing table and patience the transfer adopts.
+        may_be_entry: The value can be stored as an entry instead. The methods then raise
+            `DiskTooSlow` where they would otherwise wait for a disk.
 
     Attributes:
         is_patient: Members are asked to wait for their disks, since turning to another is no use.
     """
 
-    def __init__(self, access: Access, router: Router | None) -> None:
+    def __init__(self, access: Access, latest: Operation, *, may_be_entry: bool = False) -> None:
+        router = router_of(latest)
         assert router is not None
         self._access = access
+        self._may_be_entry = may_be_entry
+        self._is_hurried = latest.patience is Patience.HURRIED
+        self._allowance = Allowance(access.timeout)
+        # How long a member may be slow before the transfer turns to another.
+        self.proof_s = min(access.timeout / PATIENCE_SHARE, PROOF_S)
         self.placement = _placement_of(router)
         self._failures = Counter[str]()
         self.is_patient = len(self.placement.up) == 1
@@ -251,28 +311,64 @@ class Transfer:
         """Restart the timeout."""
         self._progress_at = monotonic()
         self._pause_s = 0.0
+        self._busy_since: float | None = None
         self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
         self._left_s = self._access.timeout
+
+    def start_anew(self) -> None:
+        """Restart the timeout and the allowance, for a new call or a new choice of member."""
+        self.note_progress()
+        self._allowance.renew()
 
     def _note_queued(self) -> None:
         """Extend the timeout for a member that is alive, but busy evicting or transferring."""
         overdue_s = max(monotonic() - self._progress_at - MAX_QUEUED_S, 0.0)
         self._left_s = max(self._left_s, self._access.timeout - overdue_s)
 
+    def _note_busy(self, node: str) -> None:
+        """Record that a member has deferred the upload of a value that also fits an entry."""
+        now = monotonic()
+        if self._busy_since is None:
+            self._busy_since = now
+        elif now >= self._busy_since + PROOF_S:
+            raise DiskTooSlow(f"the disk of {node} is busy")
+
+    @property
+    def _is_overdue(self) -> bool:
+        return self._is_hurried and self._allowance.is_spent
+
+    def _check_allowance(self) -> None:
+        """Raise if the transfer is hurried, and has used up its time."""
+        if not self._is_overdue:
+            return
+        text = (
+            f"a large value has moved by less than 1 MiB per timeout ({self._access.timeout:g} s), "
+            "because a disk or the network is slow. To wait longer, increase the timeout"
+        )
+        raise DiskTooSlow(text) if self._may_be_entry else Stalled(text)
+
     def note_failure(self, node: str, error: TierclusterError) -> None:
-        if self._access.is_hasty:
-            raise error
+        if not self.has_failed(node) and len(self.placement.up) > 1:
+            self._allowance.renew()  # for the next member
         self._failures[node] += 1
         self.is_patient = True
         self._error = error
+
+    def _note_disk_failure(self, node: str, error: TierclusterError) -> None:
+        """Record that a member which answers requests has failed to move the bytes."""
+        self.note_failure(node, error)
+        if self._may_be_entry:
+            raise DiskTooSlow(str(error))
 
     def next_round(self) -> Procedure[None]:
         """Back off before another attempt, unless the previous attempt has made progress.
 
         Raise the most recent error instead if the pause would outlast the transfer's timeout.
         """
+        self._check_allowance()
         if self._pause_s:
             self._left_s -= self._pause_s
+            self._allowance.spend(self._pause_s)
             if self._left_s <= 0:
                 raise _as_stalled(self._error)
             yield Pause(self._pause_s)
@@ -284,7 +380,7 @@ class Transfer:
         If the previous member was silent too, the cause is more likely a busy host than a fault.
         """
         timeout = self._access.timeout
-        is_only_choice = len(self.placement.up) == 1 or self._access.is_hasty
+        is_only_choice = len(self.placement.up) == 1
         if is_only_choice or self.has_failed(node) or self._unanswered_s:
             return max(timeout - self._unanswered_s, 0.0)
         return min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
@@ -397,7 +493,7 @@ class Transfer:
         fields = replace(
             fields,
             channel=idle.name if idle else b"",
-            is_patient=self.is_patient and not self._access.is_hasty,
+            is_patient=self.is_patient and not self._may_be_entry,
         )
         ask = PartOp(node, fields, body)
         if not (yield from self._ask(ask)):
@@ -408,14 +504,22 @@ class Transfer:
             self._reused[answer.ticket] = idle
         elif idle:
             channels.add((process(), node), idle, began)
+
+        took_s = monotonic() - began
         if body:
-            self._note_relayed(ask.path, len(body), monotonic() - began)
+            self._note_relayed(ask.path, len(body), took_s)
+        if relayed_bytes := len(body) + len(ask.body):
+            self._allowance.spend(max(took_s - ask.path.slack_s, 0.0), relayed_bytes)
+
         if answer.state == PartState.QUEUED:
             self._left_s = self._access.timeout
-        elif answer.state == PartState.BUSY and not self._access.is_hasty:
+        elif answer.state == PartState.BUSY:
             self._note_queued()
+            if self._may_be_entry:
+                self._note_busy(node)
         elif answer.state == PartState.FAILED:
-            self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
+            error = Unavailable(f"the disk of {node} is failing or overloaded")
+            self._note_disk_failure(node, error)
         return answer, ask.body
 
     # --- channels ---------------------------------------------------------------------------------
@@ -429,7 +533,10 @@ class Transfer:
         member = self.placement.map.member(node)
         if ticket and member is not None:
             path = self._paths[node]
-            timeouts = Timeouts(self._patience_s(node), self._access.timeout, path.slack_s)
+            idle_s = self._patience_s(node)
+            if self._may_be_entry:
+                idle_s = min(self._access.timeout, PROOF_S)
+            timeouts = Timeouts(idle_s, self._access.timeout, path.slack_s)
             address = path.endpoint or member.address
             reused = self._reused.pop(ticket, None)
             return Job(node, address, read_ticket(ticket), timeouts, work, reused)
@@ -437,20 +544,40 @@ class Transfer:
         return None
 
     def run(
-        self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]], is_brief: bool = False
+        self,
+        jobs: Sequence[Job],
+        keep: Callable[[], Procedure[None]],
+        *,
+        is_brief: bool = False,
+        is_watched: bool = False,
     ) -> Procedure[None]:
         """Run the jobs concurrently, and record their failures.
 
         On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
-        removing the value. If ``is_brief``, the calling thread runs one of the jobs instead.
+        removing the value. If ``is_brief``, the calling thread may run one of the jobs instead.
+        If ``is_watched``, ``keep`` runs often enough to abandon the jobs of a slow member in time.
         """
+        if not jobs:
+            return
         began = monotonic()
-        work = partial(_run_together, jobs, own=1 if is_brief else 0)
-        running = (yield ChannelWork(work)) if jobs else None
+        check_s = self.proof_s / CHECKS if is_watched or self._is_hurried else SLICE_S
+        own = 1 if is_brief and not self._is_hurried else 0
+        meter = _Meter(jobs)
+
+        running = yield ChannelWork(partial(_run_together, jobs, own=own, seconds=check_s))
         while running:
-            yield from keep()
-            running = yield ChannelWork(partial(_wait_for, running))
-        if jobs and all(job.error for job in jobs):  # the time was spent in vain
+            if not self._is_overdue:
+                meter.charge(self._allowance, monotonic())
+            if self._is_overdue:
+                for job in jobs:
+                    job.abandon()
+            else:
+                yield from keep()
+            running = yield ChannelWork(partial(_wait_for, running, seconds=check_s))
+        if not self._is_overdue:  # the last bytes of abandoned jobs must not earn another round
+            meter.charge(self._allowance, monotonic())
+
+        if all(job.error for job in jobs):  # the time was spent in vain
             self._left_s -= monotonic() - max(began, self._progress_at)
         for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())
@@ -458,6 +585,8 @@ class Transfer:
     def _note_outcome(self, job: Job, now: float) -> None:
         if not isinstance(job.error, OSError | None):
             raise job.error
+        if job.is_abandoned:
+            return
         if job.error and job.reused is None and isinstance(job.error.__cause__, TimeoutError):
             # If the port answers our requests, a first timeout points to a busy member rather
             # than to a firewall. A detour would add to that member's work.
@@ -478,7 +607,8 @@ class Transfer:
             elif is_late:
                 self._note_queued()
             kind = DeadlineExceeded if is_late else Unavailable
-            self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
+            error = kind(f"a transfer with {job.node} failed: {job.error}")
+            self._note_disk_failure(job.node, error)
         elif job.channel is not None:
             self._access.channels.add((process(), job.node), job.channel, now)
 
@@ -574,8 +704,29 @@ class Transfer:
         return ask.result.states
 
 
-def _run_together(jobs: Sequence[Job], own: int) -> list[threading.Thread]:
-    """Run ``own`` jobs here and the others in threads; return those still running after SLICE_S.
+class _Meter:
+    """Charges the time and the bytes of concurrent jobs to an `Allowance`.
+
+    Opening a channel is free: it has a timeout of its own, after which the bytes take a detour. So
+    are the round trips that a channel to a distant member needs to get up to speed.
+    """
+
+    def __init__(self, jobs: Sequence[Job]) -> None:
+        self._jobs = jobs
+        self._charged_s = 0.0
+        self._credited_bytes = 0
+
+    def charge(self, allowance: Allowance, now: float) -> None:
+        """Record what has happened since the previous call."""
+        waited_s = max(0.0, *[job.open_s(now) - job.timeouts.slack_s for job in self._jobs])
+        moved_bytes = sum([job.bytes_so_far for job in self._jobs])
+        allowance.spend(waited_s - self._charged_s, moved_bytes - self._credited_bytes)
+        self._charged_s = waited_s
+        self._credited_bytes = moved_bytes
+
+
+def _run_together(jobs: Sequence[Job], own: int, seconds: float) -> list[threading.Thread]:
+    """Run ``own`` jobs here and the others in threads; return those that run after ``seconds``.
 
     If the call fails or is interrupted, the threads finish their parts and their results are
     ignored.
@@ -591,12 +742,12 @@ def _run_together(jobs: Sequence[Job], own: int) -> list[threading.Thread]:
             ours.append(job)
     for job in ours:
         job.run()
-    return _wait_for(threads)
+    return _wait_for(threads, seconds)
 
 
-def _wait_for(threads: list[threading.Thread]) -> list[threading.Thread]:
-    """Wait up to SLICE_S for the threads, and return those that are still running."""
-    until = monotonic() + SLICE_S
+def _wait_for(threads: list[threading.Thread], seconds: float) -> list[threading.Thread]:
+    """Wait up to ``seconds`` for the threads, and return those that are still running."""
+    until = monotonic() + seconds
     for thread in threads:
         thread.join(until - monotonic())
     return [thread for thread in threads if thread.is_alive()]

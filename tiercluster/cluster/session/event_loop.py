@@ -22,11 +22,12 @@ from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import end_with, new_context
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import Speeds
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.operations.interface import ClientClosed, Counts
-from tiercluster.operations.operations import GetOp, Operation
+from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
@@ -67,13 +68,25 @@ class _Call:
 class LoopSession:
     """The connections to the cluster and the pending calls of one asyncio event loop."""
 
-    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None) -> None:
+    def __init__(
+        self,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        router: Router | None,
+        speeds: Speeds | None = None,
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
         self._context = new_context()
         end_with(self, self._context)
         self.session = Session(
-            self._context, seeds, keys, router, opened=self._opened, closing=self._closing
+            self._context,
+            seeds,
+            keys,
+            router,
+            opened=self._opened,
+            closing=self._closing,
+            speeds=speeds,
         )
         self._fresh: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
@@ -279,12 +292,14 @@ class Loops:
     inherited through a fork are left alone. Threads that run their own loops may share this object.
     """
 
-    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None) -> None:
+    def __init__(
+        self, seeds: Iterable[str], keys: CurveKeys | None, speeds: Speeds | None = None
+    ) -> None:
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False
         self._retired = Counts()
-        self._overflow = Pool(seeds, keys)  # only its shared session is used
+        self._overflow = Pool(seeds, keys, speeds=speeds)  # only its shared session is used
         self._current: LoopSession | None = None  # the one used last
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
         self._inherited: list[LoopSession] = []
@@ -335,7 +350,9 @@ class Loops:
         self._close_ended()
         with fork_lock():
             if loop not in self._sessions and len(self._sessions) < most:
-                self._sessions[loop] = LoopSession(self.seeds, self.keys, self._overflow.router)
+                self._sessions[loop] = LoopSession(
+                    self.seeds, self.keys, self._overflow.router, self._overflow.speeds
+                )
             return self._sessions.get(loop)
 
     def _close_ended(self) -> None:
@@ -422,7 +439,7 @@ class MergedRead(ClusterOp):
         self.reads = reads
         self.keys = [read.keys[0] for read in reads]
         self.until = min([read.until for read in reads])
-        self.patience = min([read.patience for read in reads])
+        self.patience = reads[0].patience
         self.answered = [False] * len(reads)
         self.calls = 0
 
@@ -460,11 +477,11 @@ def may_merge(operation: Operation) -> bool:
 
 
 def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
-    """Group reads for merging: up to MAX_MERGED with the same owner and similar deadlines."""
-    by_owner: defaultdict[str | None, list[list[C]]] = defaultdict(list)
+    """Group up to MAX_MERGED reads with the same owner and patience, and similar deadlines."""
+    by_owner: defaultdict[tuple[str | None, Patience], list[list[C]]] = defaultdict(list)
     for call in calls:
         operation = call.operation
-        mine = by_owner[router.owner_of(operation.keys[0])]
+        mine = by_owner[router.owner_of(operation.keys[0]), operation.patience]
         if mine and _may_join(operation, mine[-1]):
             mine[-1].append(call)
         else:

@@ -411,7 +411,7 @@ class CacheFill:
         outcomes = {}
         try:
             yield from self._lock_state.store_with_retries(
-                self._api, lambda is_retry: writer.store(writes), first.metadata.cost_s
+                self._api, lambda: writer.store(writes), first.metadata.cost_s
             )
         except TierclusterError as error:
             outcomes = self._handle_failed_store(error, writer, encoded_results, writes)

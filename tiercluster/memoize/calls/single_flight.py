@@ -193,11 +193,12 @@ class LockState:
             self.hold.give_up()
 
     def store_with_retries(
-        self, api: Api, store: Callable[[bool], Procedure[T]], compute_time_s: float
+        self, api: Api, store: Callable[[], Procedure[T]], compute_time_s: float
     ) -> Procedure[T]:
         """Run ``store``, and retry it through a failover if other callers wait for the value.
 
-        Otherwise each of them would compute the value again.
+        Otherwise each of them would compute the value again. ``store`` must not overwrite a newer
+        value if it is run again.
         """
         others_may_be_waiting = self.is_exclusive and self.hold is not None and self.hold.is_renewed
         if others_may_be_waiting:
@@ -210,8 +211,7 @@ class LockState:
         deadline = None  # the retry period starts at the first failure
         while True:
             try:
-                is_retry = deadline is not None
-                return (yield from store(is_retry))
+                return (yield from store())
             except (Unavailable, DeadlineExceeded) as error:
                 circuit_breaker.note(error)
                 if deadline is None:
@@ -334,7 +334,8 @@ class ValueLoader:
             return Outcome(value, Status.UNPREPARED)
 
         cost_s = monotonic() - started_at
-        store_once = partial(self._store, value, metadata._replace(cost_s=cost_s))
+        metadata = metadata._replace(cost_s=cost_s)
+        store_once = partial(self.api.fill, self._key, value, self._ttl_s, metadata)
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
         is_stored = yield from self.api.best_effort(store, fallback=False)
         return Outcome(value, Status.STORED if is_stored else Status.NOT_STORED)
@@ -348,16 +349,6 @@ class ValueLoader:
             self.api, [self._tags], self._base_metadata
         )
         return None if metadata is None else metadata[0]
-
-    def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
-        """Try once to store the value, and return whether the key now has one.
-
-        A retry does not overwrite an existing value, which is either our earlier write or a newer
-        one.
-        """
-        if is_retry and (yield from self.api.exists(self._key)):
-            return True
-        return (yield from self.api.put(self._key, value, self._ttl_s, metadata, is_fill=True))
 
 
 def load_missing(

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.common.units import short_size, short_time
-from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
@@ -70,6 +69,11 @@ class View:
     def absent(self) -> list[str]:
         """The ids of the configured voters that have never joined."""
         return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
+
+    @property
+    def stuck_voters(self) -> list[str]:
+        """The ids of the nodes that cannot vote because the disk of their Raft log is stuck."""
+        return sorted(node for node, status in self.statuses.items() if status.is_log_stuck)
 
     def tier(self, node: str, tier: Tier) -> TierReport:
         """Return the node's report on one of its tiers; all zeros if the node did not answer."""
@@ -176,6 +180,7 @@ def node_status(
         hears_quorum=consensus.quorum,
         voting=consensus.voting,
         note=consensus.note,
+        is_log_stuck=consensus.is_log_stuck,
         other_voters=consensus.other_voters,
         strangers=consensus.strangers,
         digest_mismatches=consensus.digest_mismatches,
@@ -202,14 +207,8 @@ def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ..
             note=figures.note,
             errors=figures.errors,
             latched=tier in latched,
-            reads_p95_s=_p95(reads),
-            writes_p95_s=_p95(writes),
+            waiting_share=figures.waiting_share,
+            is_slow=tier is Tier.COLD and stats.slow_disk is not None,
         )
-        for tier, figures, breaker, (reads, writes) in zip(
-            TIERS, stats.tiers, stats.breakers, stats.paces, strict=True
-        )
+        for tier, figures, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True)
     )
-
-
-def _p95(pace: Pace) -> float | None:
-    return pace.p95_s if pace.operations else None

@@ -24,12 +24,14 @@ from tiercluster.node.common.cold_messages import (
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdDelayed,
     ColdDied,
     ColdFailed,
     ColdMovePart,
     ColdOpening,
     ColdRead,
     ColdSpace,
+    ColdSpeedTest,
     ColdStarted,
     ColdWrite,
     ColdWritten,
@@ -37,11 +39,9 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
-from tiercluster.node.common.latency import LatencyMeter, Pace
 from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.tiers.entry import COLD
 
 WINDOW = 8  # read messages in flight
@@ -98,6 +98,14 @@ class _Wanted:
     size_bytes: int
     heads: bool
 
+    def is_out_of_patience(self, silent_s: float, now: float) -> bool:
+        """Return whether to give this read up, after the disk has been silent for so long."""
+        # Only SILENT_S of an earlier silence count, so a caller with a long timeout always waits:
+        # 1. A disk is stuck for 8 s, and recovers. Its next sign of life is a moment away.
+        # 2. A caller that would wait for 15 s asks for some entries.
+        # 3. If all 8 s counted, it would get misses at once, just before the disk answers.
+        return self.patience_s <= min(silent_s, SILENT_S + (now - self.asked_at))
+
     def finish(self, read: Excerpts | Failure, now: float) -> None:
         deliver, self.deliver = self.deliver, None
         if deliver is not None:
@@ -118,15 +126,12 @@ class ColdQueue(Job):
     _tier_health: TierHealth
     _recovery: Recovery
     _outbox: Outbox
-    _slowness: SlownessSettings
 
     def __post_init__(self) -> None:
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}  # the oldest first
         self._request_id = 0  # 0 is that of `Startup`
-        self._meters = [LatencyMeter(self._slowness.pace_window_s) for _ in (_READS, _WRITES)]
-        self._never_slow_s = self._slowness.floor_s / 2
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.sheds = 0
 
@@ -151,7 +156,7 @@ class ColdQueue(Job):
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
             until: The read fails if the disk is silent for as long as from now until then, and for
-                SILENT_S at least.
+                SILENT_S at least. At most SILENT_S of that silence may lie before now.
             size_bytes: The total size of the blocks.
             heads: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
@@ -199,8 +204,10 @@ class ColdQueue(Job):
         self._outbox.cold(command(request_id))
         return request_id
 
-    def transfer(self, order: ColdMovePart, finish: Finish, now: float, patience_s: float) -> int:
-        """Like `submit`, for the transfer of a part. It may take long, and needs no ticks."""
+    def transfer(
+        self, order: ColdMovePart | ColdSpeedTest, finish: Finish, now: float, patience_s: float
+    ) -> int:
+        """Like `submit`, for a transfer or a speed test, which may take long and need no ticks."""
 
         def ended(outcome: ColdResult, now: float) -> None:
             self._transfers -= 1
@@ -281,6 +288,11 @@ class ColdQueue(Job):
         """Return whether callers should go around the disk instead of waiting for it."""
         return self.silent_s(now) >= SILENT_S
 
+    def is_stuck(self, now: float) -> bool:
+        """Like `is_silent`, but also true if only a commit of the ledger is stuck."""
+        judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
+        return self.is_silent(now) or self.disk.stuck_s(now - next(judged, now), now) > 0
+
     def _is_awaited(self, now: float) -> bool:
         """Return whether reads go on waiting. They outlast a pause of a disk with last copies."""
         silent_s = self.silent_s(now)
@@ -299,16 +311,6 @@ class ColdQueue(Job):
             ahead.append(self._wanted[0].asked_at)
         return now >= min(ahead, default=now) + self.deadline_s or self.is_silent(now)
 
-    def note_bypass(self, now: float) -> None:
-        """Count a read that goes to a replica, in the comparison with the peers' disks."""
-        self._measure(_READS, self.deadline_s, now)
-
-    def _measure(self, kind: int, took_s: float, now: float) -> None:
-        """Record a latency for the comparison with peers. Load does not make a disk slow."""
-        if took_s > self._never_slow_s and self.disk.is_loaded(now):
-            took_s = self._never_slow_s
-        self._meters[kind].record(took_s, now)
-
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
@@ -325,7 +327,7 @@ class ColdQueue(Job):
                 self._end(request_id, failure, now)
             case ColdActivity():
                 self.disk.note_report(answer, now)
-            case ColdStarted() | ColdOpening() | ColdSpace():
+            case ColdStarted() | ColdOpening() | ColdSpace() | ColdDelayed():
                 pass
             case _:
                 sent = self._in_flight.pop(answer.request_id, None)
@@ -338,8 +340,6 @@ class ColdQueue(Job):
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
             return
         is_write = sent.kind == _WRITES
-        # A large value must not make this disk look slower than those of the peers.
-        self._measure(sent.kind, answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, answer.damaged, now, operation)
@@ -380,8 +380,6 @@ class ColdQueue(Job):
         is_out = not tier.is_readable
         if is_out:
             self.disk.forget()
-            for meter in self._meters:  # latencies from before an outage are obsolete
-                meter.forget()
         if self._tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
             for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
@@ -424,19 +422,15 @@ class ColdQueue(Job):
         self._wanted = deque()
         shed: list[_Wanted] = []
         for wanted in queued:
-            (shed if is_out or wanted.patience_s <= silent_s else self._wanted).append(wanted)
+            is_shed = is_out or wanted.is_out_of_patience(silent_s, now)
+            (shed if is_shed else self._wanted).append(wanted)
         for wanted in shed:
             self.waiting -= len(wanted.numbers)
             self.sheds += len(wanted.numbers)
             wanted.finish(_OUT if is_out else GIVEN_UP, now)
         for wanted in sent:
-            if wanted.patience_s <= silent_s:
+            if wanted.is_out_of_patience(silent_s, now):
                 wanted.finish(GIVEN_UP, now)
-
-    def paces(self, now: float) -> tuple[Pace, Pace]:
-        """How long reads and writes took in the store, without their wait in the queue."""
-        read, write = self._meters
-        return read.pace(now), write.pace(now)
 
 
 def _deliver(batch: list[_Wanted], answer: ColdResult, now: float) -> None:

@@ -29,6 +29,8 @@ NODES = ("n1", "n2", "n3")
 LOST = {"quorum": False, "hears_quorum": False}
 IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
+STUCK_LOG = TOLD | {"is_log_stuck": True}
+STUCK_COLD = {"counters": {"disk_stuck": 1}}
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
 ROWS = {"counters": {"persistent_entries": 5}}
@@ -77,6 +79,12 @@ CASES: list[tuple[View, str, bool]] = [
     (view({"state": NodeState.LEFT, "raft": ""}, silent=("n2",)), "", False),
     (view(silent=("n2",)), "silent n2", True),
     (view(says=TOLD), "no_vote n2", True),
+    (view(says=STUCK_LOG), "disk_stuck n2", True),
+    (view(says=STUCK_LOG | LOST), "disk_stuck n2", True),
+    (view(says=STUCK_LOG | {"is_in_minority": True}), "disk_stuck n2, cut_off n2", True),
+    (view(all_say=LOST, says=STUCK_LOG), "no_quorum, disk_stuck n2", True),
+    (view(says=STUCK_COLD), "disk_stuck n2/cold", True),
+    (view(says=STUCK_COLD | {"tiers": TRIPPED}), "tier_failing n2/cold", True),
     (view(says=TOLD, raft=ON_ETCD), "no_vote n2", True),
     (view({"raft": ""}, TOLD), "", False),
     (view(first_voters=(("n1", "h:2"), ("n4", "h:2"))), "not_joined n4", True),
@@ -113,6 +121,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
     (view(says={"tiers": (TierReport("cold", errors=3),)}), "tier_errors n2/cold", False),
     (view(says={"tiers": (TierReport("cold", errors=2),)}), "", False),
+    (view(says={"tiers": (TierReport("cold", is_slow=True),)}), "tier_slow n2/cold", False),
     (view(cold(admin=AdminState.DRAINING)), "draining n2/cold", True),
     (view(cold(admin=AdminState.OUT), {"tiers": TRIPPED}), "tier_drained n2/cold", False),
     (view(all_tiers(admin=AdminState.DRAINING)), "draining n2", True),
@@ -191,6 +200,17 @@ def test_every_kind_has_a_rule_and_a_case() -> None:
     )
 
 
+@pytest.mark.parametrize("silent", [(), ("n3",)])
+def test_a_quorum_that_is_lost_to_a_stuck_disk_is_not_blamed_on_the_network(
+    silent: tuple[str, ...],
+) -> None:
+    no_quorum = findings(view(all_say=LOST, says=STUCK_LOG, silent=silent))[0]
+    assert "the disk of n2" in no_quorum.advice
+    assert "network" not in no_quorum.advice
+    assert "recover" not in no_quorum.advice
+    assert all(node in no_quorum.advice for node in silent)
+
+
 def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:
     found = findings(view(says={"tiers": TRIPPED}, all_say=LOST))
     assert [one.kind for one in found[:2]] == [FindingKind.NO_QUORUM, FindingKind.TIER_FAILING]
@@ -219,7 +239,7 @@ def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> Non
     [
         ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
         ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
-        ({"reason": "slow: p95 of reads 100.0 ms"}, "much slower than its peers"),
+        ({"reason": "slow: for several seconds"}, "much slower than its peers"),
         ({"reason": "a deadline was missed"}, "a deadline was missed"),
     ],
 )

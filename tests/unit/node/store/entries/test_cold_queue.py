@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import random
 from dataclasses import replace
 
@@ -14,15 +15,15 @@ from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Sto
 from tiercluster.node.common.cold_messages import (
     SILENT_S,
     ColdActivity,
+    ColdClose,
     ColdDied,
     ColdRead,
     ColdWrite,
 )
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
-from tiercluster.node.settings import MiB, SlownessSettings
+from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
@@ -92,6 +93,26 @@ def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
     world.hold_cold = False
     world.run()
     assert (world.answers[patient][2], world.get(0)) == (b"v", b"v")
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_patient_read_waits_although_the_disk_has_long_been_silent(
+    recovers: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DiskActivity, "has_last_copies", True)
+    world = on_disk(2)
+    world.hold_cold = True
+    world.send(Get((key(0),)), deadline=world.now + 1)
+    world.tick(9.0)
+
+    patient = world.send(Get((key(1),)), deadline=world.now + 15)
+    world.tick(5.0)
+    assert patient not in world.answers
+
+    if recovers:
+        world.release_cold(2)
+    world.tick(1.0)
+    assert world.answers[patient][1].sizes == ((1,) if recovers else (-1,))
 
 
 def test_a_fill_is_declined_and_not_retried_while_a_silent_disk_has_its_entry() -> None:
@@ -240,22 +261,8 @@ def test_the_death_of_the_cold_process_ends_all_waiting_reads() -> None:
     assert tripped.kind is FailureKind.DEAD
 
 
-def test_the_latency_of_the_store_is_measured_and_forgotten_while_it_is_out() -> None:
-    world = only(Tier.COLD)
-    for number in range(20):
-        world.store(number, b"v")
-        assert world.get(number) == b"v"
-    _, _, (reads, writes) = world.shard.stats(world.now).paces
-    assert (reads.operations, writes.operations) == (20, 20)
-    assert 0.001 <= reads.p95_s <= 0.00125
-    world.fail(Tier.COLD)
-    world.tick()
-    world.recover(Tier.COLD, keep=True)
-    assert world.shard.stats(world.now).paces[2] == IDLE
-
-
-@pytest.mark.parametrize(("bytes_per_s", "is_slow"), [(0.0, True), (125e6, False)])
-def test_a_disk_under_load_is_saturated_and_not_slow(bytes_per_s: float, is_slow: bool) -> None:
+@pytest.mark.parametrize(("bytes_per_s", "is_saturated"), [(0.0, False), (125e6, True)])
+def test_only_a_disk_under_load_is_saturated(bytes_per_s: float, is_saturated: bool) -> None:
     world = on_disk(1)
     world.hold_cold = True
     world.send(Get((key(0),)))
@@ -264,11 +271,32 @@ def test_a_disk_under_load_is_saturated_and_not_slow(bytes_per_s: float, is_slow
     world.shard.cold_answer(replace(world.cold.do(read), took_s=0.4), world.now)
     stats = world.shard.stats(world.now)
     counters = dict(stats.counters)
-    assert (stats.paces[2][0].p95_s > SlownessSettings().floor_s) is is_slow
-    assert counters["disk_saturated"] == int(not is_slow)
+    assert counters["disk_saturated"] == int(is_saturated)
     assert counters["disk_bytes_per_second"] == pytest.approx(bytes_per_s, rel=0.1)
     world.tick(1.0)
     assert not dict(world.shard.stats(world.now).counters)["disk_saturated"]
+
+
+def test_a_silent_disk_is_reported_as_stuck_until_it_answers() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    world.send(Get((key(0),)))
+    assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
+    assert dict(world.shard.stats(world.now + SILENT_S).counters)["disk_stuck"]
+    world.work(SILENT_S, 125e6)
+    assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_stuck"), [(0.0, True), (125e6, False)])
+def test_a_late_commit_is_reported_as_stuck_only_if_the_disk_does_nothing_else(
+    bytes_per_s: float, is_stuck: bool
+) -> None:
+    """A frozen file system still answers reads, so its disk is not silent."""
+    world = on_disk(1)
+    world.hold_cold = True
+    world.shard.cold_queue.submit(ColdClose, lambda answer, now: None, world.now, math.inf)
+    world.work(SILENT_S + 1, bytes_per_s)
+    assert dict(world.shard.stats(world.now).counters)["disk_stuck"] == int(is_stuck)
 
 
 def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:

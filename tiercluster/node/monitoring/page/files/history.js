@@ -6,6 +6,7 @@ const WORDS = {
   node_down: "down",
   tier_down: "down",
   tier_failing: "failing",
+  disk_stuck: "waiting for a stuck disk",
   cut_off: "cut off",
   not_serving: "not serving",
   no_tier: "not serving",
@@ -138,12 +139,6 @@ export function size(bytes) {
   let at = 0;
   for (; bytes >= 1000 && at < units.length - 1; at++) bytes /= 1024;
   return `${at && bytes < 10 ? bytes.toFixed(1) : Math.round(bytes)} ${units[at]}`;
-}
-
-export function milliseconds(seconds) {
-  if (seconds == null) return "–";
-  const ms = seconds * 1000;
-  return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
 }
 
 export function duration(seconds) {

@@ -1,0 +1,129 @@
+"""Times the disk: how long it keeps the real work waiting, and how it does in a speed test.
+
+A speed test does not count as real work. `failover/disk_speed.py` explains what the node makes of
+these figures.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+from tiercluster.common.clock import monotonic
+from tiercluster.common.files import write_all
+from tiercluster.node.common.cold_messages import ColdDelayed, DiskTiming
+from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.platforms.disks import disk_traffic
+from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file, write_back
+from tiercluster.platforms.proc import is_thread_runnable
+
+from .disk import Operations
+
+SAMPLE_S = 0.025  # an operation that is quicker than this never counts as waiting
+PERIOD_S = 1.0  # covered by one report
+
+# The sizes of a speed test's steps. The first write is small, because a large one would keep a
+# crawling disk silent for so long that it counted as hung.
+KiB = 2**10
+TEST_WRITES = (128 * KiB, 384 * KiB, 512 * KiB)
+TEST_READS = (256 * KiB,) * 4
+TEST_LIMIT_S = 1.0  # after this, the writing or the reading skips its remaining steps
+
+
+class DelayReporter:
+    """Sends a `ColdDelayed` after each PERIOD_S in which the disk has kept some operation waiting.
+
+    It samples the operations instead of timing them. The time of an operation includes its
+    computing, and any time in which the process got no CPU, so an overloaded host would seem to
+    have a slow disk. A sample counts only if an operation has lasted since the previous sample,
+    and its thread is blocked.
+
+    Args:
+        send: Takes the reports. It is called from the reporter's own thread.
+    """
+
+    def __init__(
+        self, directory: str, operations: Operations, send: Callable[[ColdDelayed], None]
+    ) -> None:
+        self._directory = directory
+        self._operations = operations
+        self._send = send
+        threading.Thread(target=self._run, name="delays", daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            self._operations.wait_for_any()
+            before = disk_traffic(self._directory)
+            waited_s = self._sample_one_period()
+            if waited_s > 0:
+                traffic = disk_traffic(self._directory).since(before)
+                timing = DiskTiming(waited_s, traffic.operations, traffic.moved_bytes)
+                self._send(ColdDelayed(timing))
+
+    def _sample_one_period(self) -> float:
+        """Return for how many seconds of the next PERIOD_S some operation waited for the disk."""
+        ends_at = monotonic() + PERIOD_S
+        waited_s = 0.0
+        while monotonic() < ends_at and self._operations.wait_for_any(ends_at - monotonic()):
+            earlier = self._operations.under_way()
+            time.sleep(SAMPLE_S)
+            lasting = earlier & self._operations.under_way()
+            if any(not is_thread_runnable(operation.thread_id) for operation in lasting):
+                waited_s += SAMPLE_S
+        return waited_s
+
+
+def run_speed_test(directory: str, faults: Faults) -> tuple[DiskTiming, DiskTiming]:
+    """Write and sync 1 MiB, as for a large value, and read it back.
+
+    Returns:
+        The timing of the writing, and that of the reading.
+
+    Raises:
+        OSError: The disk has failed, or is full.
+    """
+    noise = memoryview(os.urandom(max(TEST_WRITES)))  # which no file system can compress
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        writing = _time_steps(directory, _write_in_steps(file.fileno(), noise, faults))
+        reading = _time_steps(directory, _read_in_steps(file.fileno(), faults))
+    return writing, reading
+
+
+def _time_steps(directory: str, steps: Iterator[int]) -> DiskTiming:
+    """Carry out steps of I/O, each of which yields its bytes, until TEST_LIMIT_S is over."""
+    before = disk_traffic(directory)
+    began = monotonic()
+    moved_bytes = 0
+    for step_bytes in steps:
+        moved_bytes += step_bytes
+        if monotonic() - began > TEST_LIMIT_S:
+            break
+
+    took_s = monotonic() - began
+    traffic = disk_traffic(directory).since(before)
+    # Some file systems, such as tmpfs and NFS, do not count their traffic.
+    return DiskTiming(took_s, traffic.operations, max(traffic.moved_bytes, moved_bytes))
+
+
+def _write_in_steps(fd: int, noise: memoryview, faults: Faults) -> Iterator[int]:
+    offset = 0
+    for size_bytes in TEST_WRITES:
+        faults.before_io(writes=True)
+        write_all(fd, noise[:size_bytes], offset)
+        write_back(fd, offset, size_bytes)
+        offset += size_bytes
+        yield size_bytes
+    sync_file(fd)
+
+
+def _read_in_steps(fd: int, faults: Faults) -> Iterator[int]:
+    drop_cached(fd)
+    stop_readahead(fd)
+    offset = 0
+    for size_bytes in TEST_READS:
+        faults.before_io(writes=False)
+        yield len(os.pread(fd, size_bytes, offset))
+        offset += size_bytes
