@@ -82,6 +82,7 @@ class DefaultKeys:
         self.arguments = ArgumentHasher(settings)
         self.code = CodeHasher(settings)
         self.external = ExternalInputs(settings)
+        # Without a call, no environment variables are known by name; see `input_checker_for`.
         self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
 
         self.has_variants = True
@@ -106,7 +107,7 @@ class DefaultKeys:
         call.reaches = [reach]
         inputs, definitions = self.arguments.hash_arguments(call, reach)
 
-        # Hot path: most calls need none of the following, and should only pay for the tests.
+        # ``inputs`` is the call's own dict. Most calls add nothing more to it.
         if definitions or reach.indexed_variables or reach.names.query_runners:
             inputs |= self._hash_what_arguments_refer_to(call, definitions)
         if call.uses_tensors:

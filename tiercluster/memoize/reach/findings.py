@@ -326,6 +326,7 @@ class Findings:
     """
 
     def __init__(self, origin: Origin, labels: Labels) -> None:
+        """Create an empty record for a search from ``origin``."""
         self.origin = origin
         self.labels = labels
 

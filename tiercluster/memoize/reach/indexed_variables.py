@@ -60,6 +60,7 @@ class IndexedVariables:
     """Hashes the parts of variables that arguments select, while a function's reach is current."""
 
     def __init__(self, reach: Reach) -> None:
+        """Set up a cache for each expression in the function that uses an argument as a key."""
         self.reach = reach
         self._extended_reaches: Recent[Hashable, Reach] = Recent(MAX_REMEMBERED_PARTS)
 

@@ -77,6 +77,7 @@ class Selection:
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
+        """Follow each chain of lookups in ``routes``, starting at the value of ``getter()``."""
         self.repeat = partial(Selection, getter, routes, hash_by, keys)
         self._getter = getter
         self._hash_by_classes = tuple(hash_by)

@@ -232,20 +232,23 @@ class _Summarizer:
 
         is_definition = issubclass(kind, (FunctionType, type, ModuleType))
         package = user_package_of(value if is_definition else kind)
-        is_from_other_user_package = package is not None and package != self._package
-        if is_from_other_user_package or issubclass(kind, (StandsFor, PurePath)):
+        is_in_package = package == self._package
+        is_from_library = package is None
+
+        # The user's other code, cached functions and paths need more than a summary.
+        if not (is_in_package or is_from_library) or issubclass(kind, (StandsFor, PurePath)):
             return self._leave_to_exact_hash(value)
 
-        if package is None:
+        if is_from_library:
             self._summary.module_names.add(_defining_module_of(value))
         if issubclass(kind, ModuleType):
-            return self._describe_module(value, is_in_package=package is not None)
-        if package is not None and _rewrites_itself(value):
+            return self._describe_module(value, is_in_package=is_in_package)
+        if is_in_package and _rewrites_itself(value):
             return self._describe(name, value.__wrapped__, levels), self._describe(
                 name, kind, levels
             )
         if is_definition:
-            return self._describe_definition(name, value, levels, is_in_package=package is not None)
+            return self._describe_definition(name, value, levels, is_in_package=is_in_package)
         return self._describe_instance(name, value, levels)
 
     def _link_if_other_global(self, value: Any) -> str | None:
@@ -320,7 +323,8 @@ class _Summarizer:
         if is_internal_table or base in (set, frozenset):
             items.sort(key=repr)
 
-        # The last element only has to differ between these three cases.
+        # Only a user's subclass has attributes to hash. The placeholders for the other two cases
+        # are part of existing keys, so they must stay as they are.
         if kind in _COLLECTIONS:
             return [kind.__name__, items, False]
         if user_package_of(kind) is None:

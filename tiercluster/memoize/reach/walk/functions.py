@@ -143,7 +143,7 @@ class FunctionAnalyzer:
         assigned_attributes = {use.target for use in code.uses} - code.incremented
         writes.altered_globals |= code.assigned - code.rebound - assigned_attributes
 
-        # Now the mutations, such as ``self.memo[key] = ...`` or ``seen.add(key)``.
+        # Record the mutations, such as ``self.memo[key] = ...`` or ``seen.add(key)``.
         for use in code.uses:
             calls_filling_method = bool(use.path) and use.path[-1] in FILLERS
             if use.access is not Access.WRITE and not calls_filling_method:

@@ -50,6 +50,8 @@ class LocalImports:
         module: Any = sys.modules.get(name if statement.is_from else package)
         self._add_settings_if_imported_by_script(package, module, context)
 
+        # A library's code is not hashed, so only the user's modules and inputs such as `sys.argv`
+        # add anything to the key.
         labels = []
         for use in _uses_of_imported_name(code, statement):
             if is_user_module or leads_to_program_input(module, use.path, self._state.guards):

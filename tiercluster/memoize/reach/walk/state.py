@@ -44,6 +44,7 @@ class WalkState:
     """
 
     def __init__(self, findings: Findings) -> None:
+        """Prepare a search that starts at ``findings.origin``, and fills in ``findings``."""
         origin = findings.origin
         self.origin = origin
         self.findings = findings

@@ -39,16 +39,20 @@ class Walk:
     """
 
     def __init__(self, findings: Findings, reverted: frozenset[VariableId]) -> None:
+        """Create the components that each handle one kind of thing that a function refers to."""
+        state = WalkState(findings)
+        self._state = state
         self._findings = findings
         self._visited: set[tuple[Symbol, frozenset[str], int]] = set()
 
-        state = self._state = WalkState(findings)
+        # These add variables to the key.
         self._variables = VariableHasher(state, reverted)
         self._partial_reads = PartialReads(state, self._variables)
         self._references = ReferenceResolver(state, self._variables, self._partial_reads)
         self._queries = QueryStrings(state, self._references)
         self._large_packages = LargePackages(state, self._variables, self._references)
 
+        # These analyze classes and functions, and pass the variables in them to the above.
         introspection = Introspection(state, self._variables, self._references)
         self._classes = ClassAnalyzer(state, self._variables, introspection)
         self._functions = FunctionAnalyzer(
