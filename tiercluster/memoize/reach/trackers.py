@@ -154,9 +154,11 @@ def _calls_local_variable(previous: dis.Instruction, current: dis.Instruction) -
     """Return whether two instructions prepare the call of a local variable, such as a callback."""
     # A call needs a NULL on the stack next to the callable. Python 3.13 has swapped the two.
     if sys.version_info >= (3, 13):
-        load, push_null = previous, current
+        load = previous
+        push_null = current
     else:
-        load, push_null = current, previous
+        push_null = previous
+        load = current
     return push_null.opname == "PUSH_NULL" and load.opname.startswith(_LOCAL_LOADS)
 
 
