@@ -52,6 +52,7 @@ from tiercluster.operations.steps import (
 )
 from tiercluster.values.keys import Key, Space, spare_id
 from tiercluster.values.numbers import integer
+from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (
     DEFAULT,
@@ -72,6 +73,7 @@ from tiercluster.values.serialization import (
     ValueCodec,
     checked_persist,
     cost_flags,
+    needs_writable_buffer,
     seal,
     seconds,
     tag_ids,
@@ -241,7 +243,7 @@ class Api:
             flags = ENVELOPE
         if isinstance(data, Large) and self._is_better_entry(data, metadata, is_bulk):
             flags = data.flags
-            data = b"".join(data.buffers)
+            data = joined(data.buffers)
         data, flags = seal(data, flags, metadata)
         return data, self.mark(flags, metadata, isinstance(data, Large))
 
@@ -250,7 +252,7 @@ class Api:
         return value.may_be_entry and (
             value.size_bytes <= self.store.file_bytes
             or not self.store.prefers_file(value.size_bytes, persists=persists, is_bulk=is_bulk)
-            or _compresses_well(value.buffers[0], value.flags)
+            or _compresses_well(view_of(value.buffers[0]), value.flags)
         )
 
     def prepare(
@@ -400,7 +402,9 @@ class Api:
         began = monotonic()
         suits_disk_cache = not manifest.is_inlined(self.store.inline_bytes)
         download = self.store.download(read, read.keys[index], manifest)
-        is_writable = manifest.flags in IN_SECTIONS or self.values.signs
+        is_writable = (
+            needs_writable_buffer(manifest.flags, manifest.size_bytes) or self.values.signs
+        )
         try:
             whole = yield from download.whole(is_writable)
         except PartGone:

@@ -31,6 +31,7 @@ from tiercluster.errors import (
 from tiercluster.operations.interface import ClientClosed, Overloaded, Stalled
 from tiercluster.operations.operations import Operation, Patience
 from tiercluster.operations.steps import Procedure, intercepted
+from tiercluster.platforms.cgroups import read_memory_limit
 
 from .breaker import Breaker, State
 
@@ -38,6 +39,7 @@ T = TypeVar("T")
 
 MAX_KEPT: Final = 10_000  # results queued during an outage; as many as the largest batch has
 MAX_KEPT_BYTES: Final = 2**30
+KEPT_MEMORY_SHARE: Final = 4  # kept results take at most a quarter of what a memory limit leaves
 # Attempts per queued result, so that no result can prolong an outage for ever.
 STORE_TRIES: Final = 3
 # A request with less than this share of the timeout proves no outage by failing.
@@ -148,12 +150,22 @@ class Gate:
         self.recover_soon()
 
     def has_room(self, size_bytes: int) -> bool:
+        """Return whether a copy of a result fits into the queue, and into any memory limit."""
+        memory = read_memory_limit()
+        if memory is not None:
+            # Leave the program most of its free memory: it will go on to compute other results.
+            affordable_bytes = (memory.free_bytes + self._kept_bytes) // KEPT_MEMORY_SHARE
+            if self._kept_bytes + size_bytes > affordable_bytes:
+                return False
+        return self._fits_queue(size_bytes)
+
+    def _fits_queue(self, size_bytes: int) -> bool:
         return len(self.kept) < MAX_KEPT and self._kept_bytes + size_bytes <= MAX_KEPT_BYTES
 
     def keep(self, result: Kept) -> bool:
         """Queue a result to be stored after the outage. Return False if the queue is full."""
         with fork_lock():
-            if not self.has_room(result.size_bytes):
+            if not self._fits_queue(result.size_bytes):
                 return False
             self.kept.append(result)
             self._kept_bytes += result.size_bytes

@@ -21,6 +21,7 @@ from tiercluster.calls.api import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import SerializationError
+from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import ALIGNMENT, Buffer
 from tiercluster.values.serialization import (
     IN_SECTIONS,
@@ -87,7 +88,7 @@ class SignedCodec(ValueCodec):
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         return as_entry(*self.encode_buffers(value, encoded_key), self.max_entry_bytes)
 
-    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
+    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Piece], int]:
         buffers, flags = self._plain.encode_buffers(value)
         if flags == INT:  # its owner must be able to increment it
             return buffers, flags
@@ -154,9 +155,9 @@ def _start_of_value(flags: int) -> int:
     return ALIGNMENT - SIGNATURE_BYTES if flags in IN_SECTIONS else 1
 
 
-def _signature(secret: bytes, encoded_key: bytes, body: Iterable[Buffer]) -> bytes:
+def _signature(secret: bytes, encoded_key: bytes, body: Iterable[Piece]) -> bytes:
     assert encoded_key, "a signature must cover the key"
     signed = hmac.new(secret, b"%d:%b" % (len(encoded_key), encoded_key), ALGORITHM)
     for buffer in body:
-        signed.update(buffer)
+        signed.update(view_of(buffer))
     return signed.digest()

@@ -26,6 +26,7 @@ from tiercluster.operations.interface import NotKept
 from tiercluster.operations.part_files import DamagedFile, PartFile, divided
 from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.platforms.files import SYNC_FLAGS, sync_data
+from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import Buffer
 
 from .directory import Folders, is_marked
@@ -63,7 +64,7 @@ def _is_promising(compressor: ZstdCompressor, value: Buffer) -> bool:
 # --- one part -------------------------------------------------------------------------------------
 
 
-def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_mapped: bool) -> None:
+def write_part(folders: Folders, part: Part, buffers: Sequence[Piece], *, is_mapped: bool) -> None:
     """Write one part of a large value, compressed if that pays and it is not to be mapped."""
     with FileIO(folders.files / part.name, "x") as file:
         plain = PartFile(part, file.fileno())
@@ -73,10 +74,10 @@ def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_ma
         plain.seal()
 
 
-def _write_compressed(file: FileIO, part: Part, buffers: Sequence[Buffer]) -> bool:
+def _write_compressed(file: FileIO, part: Part, buffers: Sequence[Piece]) -> bool:
     """Write a part compressed. If that does not pay, leave the file empty and return False."""
     compressor = ZstdCompressor(level=1)
-    if not _is_promising(compressor, max(buffers, key=len)):
+    if not _is_promising(compressor, view_of(max(buffers, key=len))):
         return False
     offsets = [0]
     with open(file.fileno(), "wb", closefd=False) as writer:

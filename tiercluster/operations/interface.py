@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_ch
 
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.values.keys import Space
+from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import Large, Metadata
 
@@ -128,7 +129,7 @@ class Upload(Protocol):
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Check that the store could hold this many bytes."""
 
-    def send(self, buffers: Sequence[Buffer]) -> Procedure[None]:
+    def send(self, buffers: Sequence[Piece]) -> Procedure[None]:
         """Append bytes to the value.
 
         All calls but the last must bring the same number of 1 MiB pieces, a power of two. A call

@@ -28,7 +28,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.platforms.files import allocate
 from tiercluster.platforms.memory import map_file
 from tiercluster.platforms.portable import system
-from tiercluster.values.sections import Buffer
+from tiercluster.values.pieces import Piece, view_of
 
 from .parts import Part, pieces
 
@@ -79,7 +79,7 @@ class PartFile:
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
-    def write(self, start: int, buffers: Iterable[Buffer]) -> None:
+    def write(self, start: int, buffers: Iterable[Piece]) -> None:
         """Write the buffers at offset ``start``, with a checksum for each block of 1 MiB.
 
         The buffers must add up to whole blocks. Only the file's last block may be shorter.
@@ -182,7 +182,7 @@ def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
     until_they_meet(starts)
 
 
-def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryview]]:
+def divided(buffers: Iterable[Piece], size_bytes: int) -> Iterator[list[memoryview]]:
     """Regroup buffers into lists of views of ``size_bytes`` in total, without copying.
 
     The last list may be smaller.
@@ -190,7 +190,7 @@ def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryv
     group = list[memoryview]()
     room = size_bytes
     for buffer in buffers:
-        rest = memoryview(buffer)
+        rest = view_of(buffer)
         while len(rest) >= room:
             yield [*group, rest[:room]]
             group = []

@@ -104,6 +104,16 @@ def _load_pages(address: int, size_bytes: int) -> bool:
     return not _libc().madvise(c_void_p(address), c_size_t(size_bytes), MADV_POPULATE_READ)
 
 
+def discard_pages(view: memoryview) -> None:
+    """Give the whole pages of a writable buffer back to Linux. Their contents are lost."""
+    if sys.platform != "linux" or len(view) < mmap.PAGESIZE:
+        return
+    address = ctypes.addressof(ctypes.c_char.from_buffer(view))
+    start = address + -address % mmap.PAGESIZE
+    end = (address + len(view)) // mmap.PAGESIZE * mmap.PAGESIZE
+    _libc().madvise(c_void_p(start), c_size_t(end - start), mmap.MADV_DONTNEED)
+
+
 def prefer_huge_pages(memory: mmap.mmap) -> None:
     """Ask for huge pages, as NumPy's allocator does: they take fewer page faults."""
     if sys.platform != "win32" and hasattr(mmap, "MADV_HUGEPAGE"):

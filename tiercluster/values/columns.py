@@ -12,16 +12,23 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
+from functools import partial
 from itertools import accumulate, chain, pairwise, repeat
-from operator import setitem
+from operator import itemgetter, setitem
 from typing import Any, Final, NamedTuple
 
 from .allowed import are_leaves, are_texts, checked_text, exactly
+from .headroom import require_memory
+from .long_cbor import LongString, Major
+from .pieces import Deferred
 
 MAX_GROUP_CELLS: Final = 32  # longer lists or sets gain nothing from being concatenated
 # The longest dict key that is stored only once. Printing the value repeats it for each dict.
 MAX_LABEL_CHARS: Final = 100
 MAX_JOINED_CHARS: Final = 64  # texts that are longer on average gain nothing from joining
+MAX_WHOLE_ITEMS: Final = 2**18  # a longer list of numbers or texts is encoded in pieces
+PIECE_ITEMS: Final = 2**15
+POINTER_BYTES: Final = 8  # what a list takes for each item
 
 _FORMATS: dict[type, str] = {int: "BbHhiq", float: "d"}  # of `struct`
 
@@ -43,6 +50,10 @@ def _split_rows(rows: Sequence[Any]) -> list[list[Any]] | None:
     width = len(rows[0])
     if not 0 < width <= len(rows) or set(map(len, rows)) != {width}:
         return None
+    if len(rows) > MAX_WHOLE_ITEMS:  # this way is slower, but takes half the memory
+        require_memory(POINTER_BYTES * width * len(rows))
+        return [list(map(itemgetter(at), rows)) for at in range(width)]
+    require_memory(2 * POINTER_BYTES * width * len(rows))
     cells = list(chain.from_iterable(rows))
     return [cells[at::width] for at in range(width)]
 
@@ -55,10 +66,12 @@ def _checked(columns: Sequence[Any]) -> Sequence[list[Any]]:
 
 def _split_dicts(rows: list[Any]) -> list[Any] | None:
     labels = list(rows[0])
+    require_memory(2 * POINTER_BYTES * len(labels) * len(rows))
     keys = list(chain.from_iterable(rows))
     is_alike = 0 < len(labels) * len(rows) == len(keys) and are_texts(keys)
     if not (is_alike and _are_labels(labels) and keys == labels * len(rows)):
         return None
+    del keys  # as long as the cells
     cells = list(chain.from_iterable(map(dict.values, rows)))
     return [labels, *(cells[at :: len(labels)] for at in range(len(labels)))]
 
@@ -83,6 +96,7 @@ def _split_groups(groups: list[Any]) -> list[Any] | None:
     """
     if max(sizes := list(map(len, groups))) > MAX_GROUP_CELLS:
         return None
+    require_memory(2 * POINTER_BYTES * sum(sizes))
     cells = list(chain.from_iterable(groups))
     is_flat = are_leaves(cells) if type(groups[0]) is list else are_texts(cells)
     return [bytes(sizes), cells] if is_flat else None
@@ -103,13 +117,32 @@ def _split_times(times: list[datetime]) -> list[Any] | None:
     return [list(map(datetime.isoformat, times))] if is_plain else None
 
 
-def packed_numbers(numbers: list[Any]) -> tuple[str, bytes] | None:
+def packed_numbers(numbers: list[Any]) -> tuple[str, bytes | LongString] | None:
     """Pack ints or floats in the narrowest `struct` format; return (code, bytes) or None."""
+    if len(numbers) > MAX_WHOLE_ITEMS:
+        return _packed_in_pieces(numbers)
     arguments = tuple(numbers)
     for code in _FORMATS[type(numbers[0])]:
         with suppress(struct.error):
             return code, struct.Struct(f"<{len(numbers)}{code}").pack(*arguments)
     return None
+
+
+def _packed_in_pieces(numbers: list[Any]) -> tuple[str, LongString] | None:
+    extremes = [min(numbers), max(numbers)] if type(numbers[0]) is int else numbers[:1]
+    packed_extremes = packed_numbers(extremes)
+    if packed_extremes is None:
+        return None
+    code, _ = packed_extremes
+
+    def pack(start: int, count: int) -> bytes:
+        return struct.pack(f"<{count}{code}", *numbers[start : start + count])
+
+    pieces = []
+    for start in range(0, len(numbers), PIECE_ITEMS):
+        count = min(PIECE_ITEMS, len(numbers) - start)
+        pieces.append(Deferred(struct.calcsize(f"<{count}{code}"), partial(pack, start, count)))
+    return code, LongString(Major.BYTES, pieces)
 
 
 def unpacked_numbers(code: Any, data: Any) -> list[Any]:
@@ -122,12 +155,28 @@ def unpacked_numbers(code: Any, data: Any) -> list[Any]:
     return list(struct.unpack(f"<{count}{code}", data))
 
 
-def joined_texts(texts: list[str]) -> str | None:
+def joined_texts(texts: list[str]) -> str | LongString | None:
     """Join short texts with NUL characters; None if they are long, or hold one themselves."""
     if sum(map(len, texts)) > MAX_JOINED_CHARS * len(texts):
         return None
+    if len(texts) > MAX_WHOLE_ITEMS:
+        return _joined_in_pieces(texts)
     joined = "\0".join(texts)
     return joined if joined.count("\0") == len(texts) - 1 else None
+
+
+def _joined_in_pieces(texts: list[str]) -> LongString | None:
+    def join(start: int) -> bytes:
+        separator = b"\0" if start else b""
+        return separator + "\0".join(texts[start : start + PIECE_ITEMS]).encode()
+
+    pieces = []
+    separators = 0
+    for start in range(0, len(texts), PIECE_ITEMS):
+        data = join(start)
+        separators += data.count(0)
+        pieces.append(Deferred.like(data, partial(join, start)))
+    return LongString(Major.TEXT, pieces) if separators == len(texts) - 1 else None
 
 
 def split_texts(joined: Any) -> list[str]:

@@ -11,13 +11,16 @@ from __future__ import annotations
 import ctypes
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
+from .pieces import Buffer as Buffer
+from .pieces import Piece
 
 ALIGNMENT: Final = 64  # as in .npy and Arrow
 MIN_ALIGNMENT: Final = 16  # enough for any element's address, and what `bytearray` provides
 _LENGTH = struct.Struct(">Q")
+
+P = TypeVar("P", bound=Piece)
 
 
 class Sliceable(Protocol):
@@ -31,7 +34,7 @@ class Sliceable(Protocol):
 class Section:
     """A part of a value that is stored outside of its CBOR, and read back as a `memoryview`."""
 
-    def buffers(self) -> Sequence[Buffer]:
+    def buffers(self) -> Sequence[Piece]:
         """Return the section's bytes, without copying them where possible.
 
         Raises TypeError or ValueError if the section cannot be stored.
@@ -39,9 +42,9 @@ class Section:
         raise NotImplementedError
 
 
-def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
+def join(sections: Iterable[Sequence[P]]) -> list[P | bytes]:
     """Return the buffers of a whole value: each section, preceded by its length and padding."""
-    joined: list[Buffer] = []
+    joined: list[P | bytes] = []
     end = 0
     for buffers in sections:
         size = sum(map(len, buffers))

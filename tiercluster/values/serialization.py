@@ -36,7 +36,7 @@ from datetime import date, datetime
 from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
-from typing import Any, ClassVar, Final, Literal, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, NoReturn, Protocol, TypeVar, cast
 from uuid import UUID
 
 import cbor2
@@ -50,6 +50,8 @@ from . import sections, shapes
 from .allowed import checked_keys, checked_text, exactly
 from .keys import Key, encode_key
 from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
+from .long_cbor import MAX_WHOLE_BYTES, ConsumingReader
+from .pieces import Piece, joined
 from .sections import Buffer, Section
 
 K = TypeVar("K")
@@ -124,6 +126,11 @@ _LEAST_COSTS_S = tuple(COSTLY_S * 5**step for step in range(COST >> COST_SHIFT))
 COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))
 
 
+def needs_writable_buffer(flags: int, size_bytes: int) -> bool:
+    """Return whether decoding saves memory if it may keep or free the buffer of a large value."""
+    return flags in IN_SECTIONS or (flags == Encoding.CBOR and size_bytes > MAX_WHOLE_BYTES)
+
+
 def cost_flags(cost_s: float) -> int:
     """Encode a value's computing time, on a logarithmic scale, as bits for its flags byte."""
     return bisect_right(_LEAST_COSTS_S, cost_s) << COST_SHIFT
@@ -145,10 +152,10 @@ class Serializer(Protocol):
 SerializerName = Literal["cbor", "json", "pickle", "bytes"]
 
 
-class _InSections(NamedTuple):
-    """What a built-in serializer returns in place of bytes for a value with arrays."""
+class _InPieces(NamedTuple):
+    """What a built-in serializer returns in place of bytes for a long value, or one with arrays."""
 
-    buffers: list[Buffer]
+    buffers: Sequence[Piece]
     flags: int
 
 
@@ -257,6 +264,8 @@ MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to co
 
 
 def _load_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
+    if type(data) is not bytes:
+        return _consume_cbor(data, decoders)
     return cbor2.loads(
         data,
         semantic_decoders=decoders,
@@ -266,19 +275,37 @@ def _load_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
     )
 
 
+def _consume_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
+    """Decode CBOR. A long, writable buffer is freed meanwhile, and cannot be used again."""
+    if type(data) is not memoryview or data.readonly or len(data) <= MAX_WHOLE_BYTES:
+        return _load_cbor(bytes(data), decoders)
+    return cbor2.load(
+        cast(IO[bytes], ConsumingReader(data)),
+        semantic_decoders=decoders,
+        max_depth=shapes.MAX_CONTAINERS,
+        allow_indefinite=False,
+        strict_hashable_types=True,
+    )
+
+
+def _refuse_long_ints(data: bytes) -> None:
+    """Raise ValueError if the CBOR has an integer that a reader would refuse."""
+    if len(data) > MAX_BIG_INT_BYTES and _may_hold_long_int(data):
+        try:  # rare, and cheaper than a look at each integer of each value
+            _load_cbor(data, _WITHOUT_NAMED)
+        except cbor2.CBORDecodeError as error:
+            raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
+
+
 class _Cbor:
-    def dumps(self, value: Any) -> bytes | _InSections:
+    def dumps(self, value: Any) -> bytes | _InPieces:
         arrays: list[Section] = []
-        data = shapes.dumps(value, arrays)
-        if len(data) > MAX_BIG_INT_BYTES and _may_hold_long_int(data):
-            try:  # rare, and cheaper than a look at each integer of each value
-                _load_cbor(data, _WITHOUT_NAMED)
-            except cbor2.CBORDecodeError as error:
-                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
+        data = shapes.dumps(value, arrays, _refuse_long_ints)
         if not arrays:
-            return data
-        buffers = sections.join([[data], *(array.buffers() for array in arrays)])
-        return _InSections(buffers, int(Encoding.CBOR_SECTIONS))
+            return data if isinstance(data, bytes) else _InPieces(data, int(Encoding.CBOR))
+        first: Sequence[Piece] = [data] if isinstance(data, bytes) else data
+        buffers = sections.join([first, *(array.buffers() for array in arrays)])
+        return _InPieces(buffers, int(Encoding.CBOR_SECTIONS))
 
     loads = staticmethod(_load_cbor)
 
@@ -286,16 +313,16 @@ class _Cbor:
 def _load_cbor_sections(data: Buffer) -> Any:
     found = sections.split(data)
     named = partial(shapes.read_named_with, found)
-    return _load_cbor(bytes(next(found)), _DECODERS.plus({shapes.NAMED: named}))
+    return _consume_cbor(next(found), _DECODERS.plus({shapes.NAMED: named}))
 
 
 class _Pickle:
-    def dumps(self, value: Any) -> bytes | _InSections:
+    def dumps(self, value: Any) -> bytes | _InPieces:
         arrays: list[list[Buffer]] = []
         data = pickle.dumps(value, protocol=5, buffer_callback=partial(stays_in_band, arrays))
         if not arrays:
             return data
-        return _InSections(sections.join([[data], *arrays]), int(Encoding.PICKLE_SECTIONS))
+        return _InPieces(sections.join([[data], *arrays]), int(Encoding.PICKLE_SECTIONS))
 
     def loads(self, data: bytes) -> Any:
         return pickle.loads(data)  # noqa: S301 - only for clients that asked for pickle
@@ -374,7 +401,7 @@ class ValueCodec:
             self.name = type(serializer).__name__
             self._encoding = Encoding.CUSTOM
             chosen = serializer
-        self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
+        self._dumps: Callable[[Any], bytes | _InPieces] = chosen.dumps
         readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
         self.max_entry_bytes = MAX_VALUE_BYTES
@@ -406,16 +433,16 @@ class ValueCodec:
         else:
             data = self._serialize(value)
             flags = int(self._encoding)
-            if type(data) is _InSections:
+            if type(data) is _InPieces:
                 return self._assembled(*data)
         if len(data) > self.max_entry_bytes:
             return Large((data,), flags), ENVELOPE
         return data, flags
 
-    def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+    def _assembled(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
         return as_entry(buffers, flags, self.max_entry_bytes)
 
-    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
+    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Piece], int]:
         """Encode a value of any size into a sequence of buffers, and its flags.
 
         The buffers of a large value may be its arrays' own memory, and change if the arrays do.
@@ -434,7 +461,7 @@ class ValueCodec:
         encoded = list(map(self.encode, values))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
-    def _serialize(self, value: Any) -> bytes | _InSections:
+    def _serialize(self, value: Any) -> bytes | _InPieces:
         try:
             data = self._dumps(value)
         except Exception as error:
@@ -442,7 +469,7 @@ class ValueCodec:
             raise CannotWrite(
                 f"{self.name} cannot serialize {type(value).__name__}: {error}"
             ) from error
-        if not isinstance(data, bytes) and type(data) is not _InSections:
+        if not isinstance(data, bytes) and type(data) is not _InPieces:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
@@ -464,7 +491,7 @@ class ValueCodec:
             SerializationError: The bytes do not match the flags, or need a serializer that this
                 client does not have.
         """
-        if type(data) is not bytes and flags not in IN_SECTIONS:
+        if type(data) is not bytes and flags not in IN_SECTIONS and flags != Encoding.CBOR:
             data = bytes(data)
         if flags == RAW and RAW in self._readers:
             return data
@@ -582,11 +609,11 @@ class Large(NamedTuple):
     """An encoded value that is to be stored in files.
 
     Attributes:
-        buffers: The value's bytes, which may be the memory of its arrays.
+        buffers: The value's bytes, which may be the memory of its arrays, or deferred `pieces`.
         may_be_entry: A file was chosen only for speed, so it is not worth waiting for a slow disk.
     """
 
-    buffers: Sequence[Buffer]
+    buffers: Sequence[Piece]
     flags: int
     metadata: Metadata = NO_METADATA
     may_be_entry: bool = False
@@ -596,11 +623,11 @@ class Large(NamedTuple):
         return sum(map(len, self.buffers))
 
 
-def as_entry(buffers: Sequence[Buffer], flags: int, max_bytes: int) -> tuple[bytes | Large, int]:
+def as_entry(buffers: Sequence[Piece], flags: int, max_bytes: int) -> tuple[bytes | Large, int]:
     """Join the buffers into an entry's bytes and flags, or wrap them as `Large` if too big."""
     if sum(map(len, buffers)) > max_bytes:
         return Large(buffers, flags), ENVELOPE
-    return b"".join(buffers), flags
+    return joined(buffers), flags
 
 
 def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
@@ -661,7 +688,7 @@ def in_one_entry(value: Large) -> bytes | None:
     if value.size_bytes > MAX_VALUE_BYTES:
         return None
     head = envelope_head(value.flags, value.metadata, value.size_bytes)
-    entry = b"".join((head, *value.buffers, value.metadata.trace))
+    entry = joined((head, *value.buffers, value.metadata.trace))
     return entry if len(entry) <= MAX_VALUE_BYTES else None
 
 

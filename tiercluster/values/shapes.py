@@ -73,6 +73,9 @@ from .classes import (
     with_attributes,
 )
 from .columns import COLUMNS, Columns, joined_texts, packed_numbers, split_texts, unpacked_numbers
+from .headroom import MIN_CHECKED_BYTES, require_memory
+from .long_cbor import Encoder
+from .pieces import Piece
 from .sections import Section
 
 T = TypeVar("T")
@@ -82,6 +85,7 @@ MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, an
 MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` class that is no `IntFlag`
 MIN_ROWS: Final = 32  # a shorter list is quicker item by item
 MIN_NUMBERS: Final = 1000  # the same for numbers or texts, which cbor2 handles by itself
+MAX_UNCHECKED_ITEMS: Final = 2048  # objects that are taken apart between two checks of the memory
 # Deeper lists are not split, or a long list that contains itself would be split at each level.
 MAX_COLUMNS_DEPTH: Final = 12
 # Padding per row, without which nested columns could make many objects of each stored byte.
@@ -111,6 +115,7 @@ _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
     complex: cbor2.CBOREncoder.encode_complex,
     UUID: cbor2.CBOREncoder.encode_uuid,
 }
+_ENCODER = Encoder(_ENCODERS)
 _STRINGS: frozenset[type] = frozenset((str, bytes))
 _ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
@@ -137,14 +142,18 @@ class Shape(NamedTuple):
     columns: Columns | None = None
 
 
-def dumps(value: Any, sections: list[Section]) -> bytes:
-    """Encode a value as CBOR, and append its arrays to ``sections``.
+def dumps(
+    value: Any, sections: list[Section], check: Callable[[bytes], None]
+) -> bytes | list[Piece]:
+    """Encode a value as CBOR, in pieces if that is long, and append its arrays to ``sections``.
+
+    ``check`` is called with the CBOR, as in `Encoder.encode`.
 
     Raises:
         TypeError: The value would be read back as something else.
         ValueError: The value is nested too deeply.
     """
-    return cbor2.dumps(_for_cbor(value, MAX_DEPTH, sections), encoders=_ENCODERS)
+    return _ENCODER.encode(_for_cbor(value, MAX_DEPTH, sections), check)
 
 
 def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
@@ -235,7 +244,19 @@ def _stored_class(name: str) -> type:
 
 
 def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
-    return items if are_leaves(items) else [_for_cbor(item, levels, sections) for item in items]
+    if are_leaves(items):
+        return items
+    if len(items) <= MAX_UNCHECKED_ITEMS:
+        return [_for_cbor(item, levels, sections) for item in items]
+
+    # The components of many objects may take as much memory as the objects themselves.
+    converted: list[Any] = []
+    remaining = iter(items)
+    while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
+        if converted:
+            require_memory(MIN_CHECKED_BYTES)
+        converted += [_for_cbor(item, levels, sections) for item in batch]
+    return converted
 
 
 def _are_strings(items: Collection[Any]) -> bool:
@@ -403,6 +424,11 @@ def _as_arguments(
     return Shape(lambda item: checked(components(item)), lambda kind, *found: kind(*checked(found)))
 
 
+def _bytearray_components(item: bytearray) -> list[bytes]:
+    require_memory(len(item))
+    return [bytes(item)]
+
+
 def _defaultdict_components(item: defaultdict[Any, Any]) -> list[Any]:
     for name, factory in _FACTORIES.items():
         if item.default_factory is factory:
@@ -457,7 +483,7 @@ _SHAPES: dict[type, Shape] = {
     OrderedDict: Shape(_ordered_components, _of_ordered),
     Counter: Shape(_item_components, lambda kind, *components: kind(_paired(components))),
     defaultdict: Shape(_defaultdict_components, _of_defaultdict),
-    bytearray: _as_arguments(lambda item: [bytes(item)], (bytes,)),
+    bytearray: _as_arguments(_bytearray_components, (bytes,)),
     **dict.fromkeys((datetime, time), Shape(_clock_components, _of_clock)),
     timedelta: _as_arguments(
         lambda span: [span.days, span.seconds, span.microseconds], (int, int, int)

@@ -22,8 +22,10 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import SerializationError
+from tiercluster.platforms.memory import discard_pages
 
 from . import sections
+from .limits import MAX_VALUE_BYTES
 from .sections import Buffer, Sliceable
 
 VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
@@ -137,7 +139,7 @@ def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
     # 3. We load the pickle of that process.
     found = sections.split(data)
     try:
-        signature, of_arrays, stream = [bytes(next(found)) for _ in range(3)]
+        signature, of_arrays, stream = [_moved_out(next(found)) for _ in range(3)]
         message = (_SIGNING, *binding, of_arrays, stream)
         key = _signer(secret.keys(), message, signature)
         count, salt, tag = _ARRAYS.unpack(of_arrays)
@@ -147,6 +149,14 @@ def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
     if arrays and not hmac.compare_digest(tag, _tag(key, salt, arrays)):
         raise SerializationError(_FORGED)
     return Pickled(stream, arrays)
+
+
+def _moved_out(section: memoryview) -> bytes:
+    """Copy a writable section, and free the memory of a long one."""
+    copy = bytes(section)
+    if len(section) > MAX_VALUE_BYTES:
+        discard_pages(section)
+    return copy
 
 
 def signed_anew(

@@ -53,7 +53,7 @@ from tiercluster.operations.parts import (
 )
 from tiercluster.operations.steps import Pause, Procedure, with_deadline
 from tiercluster.tiermap import NodeState
-from tiercluster.values.sections import Buffer
+from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.serialization import (
     MANIFEST,
     RAW_FLAGS,
@@ -135,7 +135,7 @@ def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure
 class _Content:
     """Buffers as one sequence of bytes, which begins at ``offset`` in its value."""
 
-    def __init__(self, buffers: Sequence[Buffer], offset: int) -> None:
+    def __init__(self, buffers: Sequence[Piece], offset: int) -> None:
         self._buffers = buffers
         self._starts = list(accumulate(map(len, buffers), initial=offset))
         self.end = self._starts[-1]
@@ -144,7 +144,7 @@ class _Content:
         """Yield the bytes between these offsets in the value, without copying them."""
         index = bisect_right(self._starts, start) - 1
         while (first := self._starts[index]) < end:
-            yield memoryview(self._buffers[index])[max(start - first, 0) : end - first]
+            yield view_of(self._buffers[index])[max(start - first, 0) : end - first]
             index += 1
 
 
@@ -214,7 +214,7 @@ class Upload:
         """Begin the upload if necessary, and check that the disks could hold this many bytes."""
         return self._or_abandon(self._expect(size_bytes))
 
-    def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
+    def send(self, buffers: Sequence[Piece], *, is_all: bool = False) -> Procedure[None]:
         """Upload the next bytes of the value, without copying them.
 
         Args:

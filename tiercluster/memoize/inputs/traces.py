@@ -32,7 +32,7 @@ from tiercluster.platforms.machines import host_name
 from tiercluster.platforms.paths import os_path, slashed, spellings_of
 from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.sections import Buffer
+from tiercluster.values.pieces import Piece, views_for_sampling
 
 from . import doubles, environment, files
 from .depends_on import NoValidator
@@ -445,7 +445,7 @@ def _own_starts(project: str, home: str) -> frozenset[str]:
     return frozenset(text for start in starts - {"/"} for text in spellings_of(start))
 
 
-def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
+def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Piece]) -> bool:
     """Return whether a result contains a path that begins with one of the prefixes ``starts``.
 
     This searches the strings in ``value``, and samples of its serialized form in ``buffers``.
@@ -464,11 +464,11 @@ def _encoded(texts: frozenset[str]) -> tuple[bytes, ...]:
     return *map(os.fsencode, texts), *(text.encode("utf-32-le", "replace") for text in texts)
 
 
-def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
+def _samples(buffers: Sequence[Piece]) -> Iterator[bytes]:
     step = max(sum(map(len, buffers)) // SAMPLES, SAMPLE_BYTES)
-    for buffer in buffers:
+    for buffer in views_for_sampling(buffers, step):
         for start in range(0, len(buffer), step):
-            yield memoryview(buffer)[start : start + SAMPLE_BYTES].tobytes()
+            yield buffer[start : start + SAMPLE_BYTES].tobytes()
 
 
 def settings_digest(settings: dict[str, str]) -> bytes:

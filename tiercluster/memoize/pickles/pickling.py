@@ -56,6 +56,7 @@ from tiercluster.values.classes import (
     set_attributes,
     with_attributes,
 )
+from tiercluster.values.headroom import PickleFile, require_memory
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import stays_in_band
 
@@ -96,9 +97,10 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     Raises:
         WouldBeLost: The check has found that the value would not come back the same.
     """
-    file = io.BytesIO()
+    file = PickleFile()
     arrays: list[list[Buffer]] = []
     pickler = (_GuardedPickler if is_guarded else _Pickler)(file, arrays)
+    file.watch(pickler)
     pickler.dump(value)
     pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
     held = [item for _, item in pickler.memo.copy().values()]
@@ -121,6 +123,7 @@ def _check_copies(
 
     The last of the stream's three pickles lists the ``doubted`` objects.
     """
+    require_memory(2 * len(stream) + sum(map(len, arrays)))
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=map(bytearray, arrays))  # noqa: S301
     *_, copies = (unpickler.load() for _ in range(3))
     for (item, names), copy in zip(doubted, copies, strict=True):

@@ -32,6 +32,7 @@ from tiercluster.memoize.inputs.traces import ANYWHERE, Input, Kind, Root, versi
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
+from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
@@ -71,7 +72,7 @@ class Draft(NamedTuple):
         finish: Takes the signed trace, and returns the bytes and flags to store.
     """
 
-    buffers: Sequence[Buffer]
+    buffers: Sequence[Piece]
     inputs: tuple[Input, ...]
     finish: Callable[[bytes], tuple[bytes | Large, int]]
 
@@ -184,7 +185,7 @@ class ResultCodec(ValueCodec):
 
         return Draft([dump.stream, *dump.arrays], inputs, sign)
 
-    def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+    def _assembled(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
         """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
         if len(buffers) * MIN_UNJOINED_BYTES <= sum(map(len, buffers)) <= self.max_entry_bytes:
             return Large(buffers, flags, may_be_entry=True), ENVELOPE

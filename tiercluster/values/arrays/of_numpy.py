@@ -25,6 +25,8 @@ from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import WouldBeLost
 from tiercluster.values.columns import Columns
 from tiercluster.values.digests import MIN_REMEMBERED_BYTES, digest, remembered
+from tiercluster.values.headroom import require_memory
+from tiercluster.values.pieces import PIECE_BYTES, Deferred, Piece
 from tiercluster.values.sections import ALIGNMENT, Buffer, Section
 from tiercluster.values.shapes import Shape
 
@@ -58,9 +60,30 @@ class Npy(Section):
     def __init__(self, array: Any) -> None:
         self._array = array
 
-    def buffers(self) -> Sequence[Buffer]:
+    def buffers(self) -> Sequence[Piece]:
         array = _checked(self._array)  # run the reader's checks
-        return [header(array.dtype, array.shape, array.flags.fnc), elements(array)]
+        return [header(array.dtype, array.shape, array.flags.fnc), *element_pieces(array)]
+
+
+class _Stack(Section):
+    """Stores arrays of one dtype and shape as the rows of a single array, in .npy format."""
+
+    def __init__(self, arrays: list[Any]) -> None:
+        self._arrays = arrays
+
+    def buffers(self) -> Sequence[Piece]:
+        first = self._arrays[0]
+        shape = (len(self._arrays), *first.shape)
+        pieces: list[Piece] = [header(first.dtype, shape, is_fortran=False)]
+
+        def stack(rows: list[Any]) -> memoryview:
+            return elements(numpy.array(rows, first.dtype, order="C"))
+
+        count = PIECE_BYTES // first.nbytes
+        for start in range(0, len(self._arrays), count):
+            rows = self._arrays[start : start + count]
+            pieces.append(Deferred(len(rows) * first.nbytes, partial(stack, rows)))
+        return pieces
 
 
 def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
@@ -76,6 +99,31 @@ def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
 def elements(array: Any) -> memoryview:
     """Return the bytes of the array's elements, copying them only if they are not contiguous."""
     return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
+
+
+def element_pieces(array: Any) -> Iterator[Piece]:
+    """Yield the same bytes as `elements`, but put off any copying until they are written."""
+    if array.flags.forc:
+        yield elements(array)
+    else:
+        yield from _pieces_in_c_order(array)
+
+
+def _pieces_in_c_order(array: Any) -> Iterator[Piece]:
+    row_bytes = array.nbytes // len(array)
+    if row_bytes > PIECE_BYTES and array.ndim > 1:
+        for row in array:
+            yield from _pieces_in_c_order(row)
+        return
+
+    count = max(PIECE_BYTES // row_bytes, 1)
+    for start in range(0, len(array), count):
+        rows = array[start : start + count]
+        yield Deferred(rows.nbytes, partial(_copy_in_c_order, rows))
+
+
+def _copy_in_c_order(array: Any) -> memoryview:
+    return elements(numpy.ascontiguousarray(array))
 
 
 def read_npy(section: Any, aligned: Any = ()) -> Any:
@@ -353,7 +401,7 @@ def _stacked(arrays: list[Any]) -> list[Any] | None:
     is_alike = all(
         array.dtype is dtype and array.shape == shape and not array.flags.fnc for array in arrays
     )
-    return [Npy(numpy.array(arrays, first.dtype, order="C"))] if is_alike else None
+    return [_Stack(arrays)] if is_alike else None
 
 
 def _unstacked(kind: type, section: Any) -> Iterator[Any]:
@@ -363,6 +411,8 @@ def _unstacked(kind: type, section: Any) -> Iterator[Any]:
 def _pickled(array: Any) -> Any:
     if isinstance(array, numpy.memmap) and array.mode in ("r+", "w+"):
         raise WouldBeLost("changes of a memmap would no longer reach its file; return the path")
+    if not array.flags.forc:
+        require_memory(2 * array.nbytes)  # numpy copies the array, and pickle copies that copy
     return NotImplemented
 
 

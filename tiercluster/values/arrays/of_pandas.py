@@ -31,10 +31,12 @@ from tiercluster.values.classes import (
     derives_from,
 )
 from tiercluster.values.digests import digest, remembered
+from tiercluster.values.headroom import require_memory
+from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
-from .of_numpy import elements, header, memory, read_npy
+from .of_numpy import element_pieces, header, memory, read_npy
 
 try:
     from pandas.api.internals import create_dataframe_from_blocks as _from_blocks
@@ -73,17 +75,18 @@ class _Columns(Section):
         self._first = first
         self._end = end
 
-    def buffers(self) -> Sequence[Buffer]:
+    def buffers(self) -> Sequence[Piece]:
         frame = self._frame
         first = self._first
         end = self._end
         if len(frame) < SHORT_ROWS:
+            require_memory(len(frame) * (end - first) * _column_at(frame, first).itemsize)
             found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
         else:  # pandas 2 may copy a slice of columns
             found = [_column_at(frame, at) for at in range(first, end)]
         return [
             header(found[0].dtype, (len(frame), end - first), is_fortran=True),
-            *map(elements, found),
+            *chain.from_iterable(map(element_pieces, found)),
         ]
 
 

@@ -16,6 +16,7 @@ from pyarrow import compute, types
 from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import check_no_added_attributes
 from tiercluster.values.digests import MIN_REMEMBERED_BYTES, remembered
+from tiercluster.values.headroom import require_memory
 from tiercluster.values.shapes import Shape
 
 from .of_pyarrow import Stream, column_digest, memory, read_stream
@@ -41,10 +42,23 @@ _UNSORTED, _ASCENDING, _DESCENDING = range(3)
 def _frame_components(frame: Any) -> list[Any]:
     _check_attributes(frame)
     _check_dtypes(frame)
+    require_memory(_conversion_bytes(frame))
     table = _as_arrow(frame)
     _check_categories(table)
     orders = bytes(map(_order_of, frame.get_columns()))
     return [Stream(table), orders] if any(orders) else [Stream(table)]
+
+
+def _conversion_bytes(frame: Any) -> int:
+    """Estimate what `_as_arrow` allocates: it copies all columns but numbers in a single chunk."""
+    size_bytes = 0
+    for column in frame.get_columns():
+        is_fixed_width = column.dtype.is_numeric() or column.dtype.is_temporal()
+        if not is_fixed_width:
+            size_bytes += column.estimated_size() + _VIEW_BYTES * len(column)
+        elif column.n_chunks() > 1:
+            size_bytes += column.estimated_size()
+    return size_bytes
 
 
 def _check_dtypes(frame: Any) -> None:

@@ -1,0 +1,264 @@
+"""Encodes plain data as CBOR, in deferred `pieces` if the result is long.
+
+cbor2 would hold the whole result twice. So it only gets to encode up to MAX_WHOLE_BYTES at a time.
+If a container is longer than that, we write the container's head ourselves, and pass its items to
+cbor2 in batches. The pieces add up to the very bytes that cbor2 would have written.
+
+Each batch is encoded twice, because a value's size must be known before its first byte is stored.
+
+`ConsumingReader` is the counterpart for decoding.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import partial
+from itertools import chain
+from typing import Any, Final, NoReturn
+
+import cbor2
+
+from tiercluster.platforms.memory import discard_pages
+
+from .headroom import MIN_CHECKED_BYTES, require_memory
+from .limits import MAX_VALUE_BYTES
+from .pieces import PIECE_BYTES, Deferred, Piece
+
+MAX_WHOLE_BYTES: Final = MAX_VALUE_BYTES
+MAX_BATCH_BYTES: Final = 2 * PIECE_BYTES
+MAX_SEARCHED_ITEMS: Final = 32  # see `_has_long_string`
+_SET_TAG = 258
+_BREAK = 0xFF  # no CBOR begins with this byte
+
+Encoders = Mapping[type, Callable[[cbor2.CBOREncoder, Any], None]]
+
+
+class Major(IntEnum):
+    """The major types of CBOR whose head has a length or a tag (RFC 8949, section 3.1)."""
+
+    BYTES = 2
+    TEXT = 3
+    ARRAY = 4
+    MAP = 5
+    TAG = 6
+
+
+@dataclass(frozen=True, slots=True)
+class LongString:
+    """Stands for bytes or a text that would be too long to build, and gives its pieces instead."""
+
+    major: Major
+    pieces: Sequence[Piece]
+
+
+class _TooLong(ValueError):
+    """The data cannot be encoded all at once."""
+
+
+class _LimitedFile(list[bytes]):
+    """Collects what cbor2 writes, and raises `_TooLong` once that exceeds ``room_bytes``."""
+
+    room_bytes = MAX_WHOLE_BYTES
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: bytes) -> None:
+        self.room_bytes -= len(data)
+        if self.room_bytes < 0:
+            raise _TooLong
+        self.append(data)
+
+
+class Encoder:
+    """Encodes plain data, which may contain a `LongString` wherever a string is allowed.
+
+    Args:
+        encoders: cbor2's encoder for each type.
+    """
+
+    def __init__(self, encoders: Encoders) -> None:
+        self._encoders = {**encoders, LongString: _refuse}
+        self._batch_encoders = {**self._encoders, str: _encode_text, bytes: _encode_bytes}
+
+    def encode(self, plain: Any, check: Callable[[bytes], None]) -> bytes | list[Piece]:
+        """Return the CBOR of the data: as bytes if it is short, and otherwise in pieces.
+
+        Args:
+            plain: The data. It must not change until the pieces have been written.
+            check: Called with the whole CBOR, or else with each batch of items as a CBOR array.
+        """
+        if _has_long_string(plain):
+            return list(self._split(plain, check))
+
+        file: Any = _LimitedFile()
+        try:
+            cbor2.dump(plain, file, encoders=self._encoders)
+        except _TooLong:
+            file.clear()
+            return list(self._split(plain, check))
+
+        data = b"".join(file)
+        check(data)
+        return data
+
+    def _split(self, item: Any, check: Callable[[bytes], None]) -> Iterator[Piece]:
+        """Yield the pieces of an item that is too long for one batch."""
+        match item:
+            case LongString(major, pieces):
+                yield _head(major, sum(map(len, pieces)))
+                yield from pieces
+            case str():
+                yield from self._split(_long_text(item), check)
+            case bytes():
+                yield _head(Major.BYTES, len(item))
+                yield item
+            case list() | tuple():
+                yield _head(Major.ARRAY, len(item))
+                yield from self._batches(item, check)
+            case dict():
+                yield _head(Major.MAP, len(item))
+                yield from self._batches(list(chain.from_iterable(item.items())), check)
+            case set():
+                yield _head(Major.TAG, _SET_TAG)
+                yield from self._split(list(item), check)
+            case cbor2.CBORTag():
+                yield _head(Major.TAG, item.tag)
+                yield from self._batches([item.value], check)
+            case _:
+                data = cbor2.dumps(item, encoders=self._encoders)
+                check(data)
+                yield data
+
+    def _batches(self, items: Sequence[Any], check: Callable[[bytes], None]) -> Iterator[Piece]:
+        """Yield the pieces of a container's items, in batches of about PIECE_BYTES."""
+        start = 0
+        count = 1
+        while start < len(items):
+            end = min(start + count, len(items))
+            try:
+                array = self._encode_batch(items[start:end])
+            except _TooLong:
+                if end - start == 1:
+                    yield from self._split(items[start], check)
+                    start = end
+                count = max((end - start) // 4, 1)
+                continue
+
+            check(array)
+            make = partial(self._encode_items, items, start, end)
+            yield Deferred.like(_without_head(array, end - start), make)
+            count = max(min(count * PIECE_BYTES // len(array), 8 * count), 1)
+            start = end
+
+    def _encode_items(self, items: Sequence[Any], start: int, end: int) -> memoryview:
+        return _without_head(self._encode_batch(items[start:end]), end - start)
+
+    def _encode_batch(self, batch: Sequence[Any]) -> bytes:
+        file: Any = _LimitedFile()
+        file.room_bytes = MAX_BATCH_BYTES
+        cbor2.dump(batch, file, encoders=self._batch_encoders)
+        return b"".join(file)
+
+
+class ConsumingReader(io.RawIOBase):
+    """A file that frees the memory of long CBOR while cbor2 turns it into objects.
+
+    Reading destroys the buffer. It raises `ShortOfMemory` if the objects would not fit.
+    """
+
+    def __init__(self, data: memoryview) -> None:
+        self._data = data
+        self._position = 0
+        self._freed_bytes = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True  # or cbor2 would read each item separately
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        return self._position  # cbor2 only seeks when it is done, to return what it has read ahead
+
+    def read(self, size: int = -1, /) -> bytes:
+        start = self._position
+        chunk = bytes(self._data[start:] if size < 0 else self._data[start : start + size])
+        self._position += len(chunk)
+        if start == 0:
+            self._data[0] = _BREAK  # so that decoding it again fails, instead of reading zeros
+
+        if self._position - self._freed_bytes >= MIN_CHECKED_BYTES:
+            discard_pages(self._data[self._freed_bytes + 1 : self._position])
+            self._freed_bytes = self._position
+            require_memory(MIN_CHECKED_BYTES)
+        return chunk
+
+
+def _has_long_string(plain: Any) -> bool:
+    """Return whether the data is a long string, or a small container that directly holds one.
+
+    cbor2 copies a string twice before it writes any of it. Only a string that makes up much of a
+    value matters, and searching the whole value would slow down all others.
+    """
+    if type(plain) is cbor2.CBORTag:
+        plain = plain.value
+
+    items: Collection[Any]
+    if type(plain) is dict:
+        items = plain.values()
+    elif type(plain) is list or type(plain) is tuple:
+        items = plain
+    else:
+        items = (plain,)
+
+    if len(items) <= MAX_SEARCHED_ITEMS:
+        for item in items:
+            if (type(item) is str or type(item) is bytes) and len(item) > MAX_WHOLE_BYTES:
+                return True
+    return False
+
+
+def _long_text(text: str) -> LongString:
+    def encode(start: int) -> bytes:
+        return text[start : start + PIECE_BYTES].encode()
+
+    starts = range(0, len(text), PIECE_BYTES)
+    pieces = [Deferred(len(encode(start)), partial(encode, start)) for start in starts]
+    return LongString(Major.TEXT, pieces)
+
+
+def _head(major: Major, argument: int) -> bytes:
+    file = io.BytesIO()
+    cbor2.CBOREncoder(file).encode_length(major, argument)
+    return file.getvalue()
+
+
+def _without_head(array: bytes, count: int) -> memoryview:
+    return memoryview(array)[len(_head(Major.ARRAY, count)) :]
+
+
+def _refuse(encoder: cbor2.CBOREncoder, string: LongString) -> NoReturn:
+    raise _TooLong
+
+
+def _encode_text(encoder: cbor2.CBOREncoder, text: str) -> None:
+    if len(text) > MAX_BATCH_BYTES:
+        raise _TooLong
+
+    # Unless a text is ASCII, cbor2 leaves a copy in UTF-8 attached to it for as long as it lives.
+    if text.isascii():
+        encoder.encode_string(text)
+    else:
+        data = text.encode()
+        encoder.encode_length(Major.TEXT, len(data))
+        encoder.write(data)
+
+
+def _encode_bytes(encoder: cbor2.CBOREncoder, data: bytes) -> None:
+    if len(data) > MAX_BATCH_BYTES:
+        raise _TooLong
+    encoder.encode_bytes(data)
