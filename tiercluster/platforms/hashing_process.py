@@ -58,8 +58,8 @@ def _exactly(link: socket, size_bytes: int) -> bytes:
     return bytes(data)
 
 
-def main(table_path: str) -> None:
-    _detach()
+def main(table_path: str, *, becomes_orphan: bool) -> None:
+    _detach(becomes_orphan=becomes_orphan)
     table = opened_table(table_path)
     link = socket(fileno=0)
     try:
@@ -70,14 +70,11 @@ def main(table_path: str) -> None:
         link.shutdown(SHUT_RDWR)  # a fork of the program may have a copy of our end
 
 
-def _detach() -> None:
-    """Daemonize: close the program's pipes, locks and directory, and stop being its child.
-
-    The program may wait for all its children.
-    """
+def _detach(*, becomes_orphan: bool) -> None:
+    """Close the program's pipes, locks and directory, and optionally stop being its child."""
     os.closerange(3, max(map(int, os.listdir("/dev/fd"))) + 1)
     os.chdir("/")
-    if sys.platform != "win32" and os.fork():
+    if sys.platform != "win32" and becomes_orphan and os.fork():
         os._exit(0)
 
 
@@ -92,15 +89,25 @@ def opened_table(path: str) -> int | None:
     except OSError:
         return None
     status = system.fstat(table)
-    is_private = status.st_uid == system.geteuid() and not status.st_mode & 0o077
-    if (
-        (is_private or sys.platform == "win32")
-        and stat.S_ISREG(status.st_mode)
-        and status.st_nlink == 1
-    ):
+    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1 and _make_private(table, status):
         return table
     os.close(table)
     return None
+
+
+def _make_private(table: int, status: os.stat_result) -> bool:
+    """Apply the rule of `permissions.revoke_group_access`, which this module cannot import."""
+    if sys.platform == "win32":
+        return True
+    if status.st_uid != system.geteuid() or status.st_mode & stat.S_IRWXO:
+        return False
+
+    if status.st_mode & stat.S_IRWXG:
+        try:
+            system.fchmod(table, 0o600)
+        except OSError:
+            return False
+    return not system.fstat(table).st_mode & stat.S_IRWXG
 
 
 def look_up(table: int, stamp: tuple[int, ...]) -> bytes:

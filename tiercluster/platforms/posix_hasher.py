@@ -1,4 +1,10 @@
-"""Starts a `hashing_process`, and talks to it."""
+"""Starts a `hashing_process`, and talks to it.
+
+The helper normally becomes an orphan, because the program may wait for all its children. But in a
+container without an init process, an orphan ends as a zombie. There the helper stays our child,
+and we end it after each request, since a worker may be killed at any time. That costs about 15 ms
+for each request, so a process that makes many keeps its helper until it exits.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +13,26 @@ import marshal
 import os
 import posix
 import sys
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 import blake3
 
 from .hashing_process import Answer, Question, framed, receive
+from .init_process import are_orphans_collected
 from .sockets import NO_SIGNAL, prevent_sigpipe
 
 assert sys.platform != "win32"
 
-_BOOT = "import sys; sys.path += sys.argv[2:]; import hashing_process as p; p.main(sys.argv[1])"
+MAX_SINGLE_USE_HELPERS: Final = 16  # for each process
+
+_BOOT = (
+    "import sys; sys.path += sys.argv[2:]; import hashing_process; "
+    "hashing_process.main(sys.argv[1], becomes_orphan={})"
+)
+_children_started = Counter[int]()  # by process ID, so that a fork begins at zero
 
 
 class Hasher:
@@ -28,6 +43,12 @@ class Hasher:
     """
 
     def __init__(self, find_python: Callable[[], str], table_path: str) -> None:
+        is_orphan = are_orphans_collected()
+        self._parent_pid = None if is_orphan else os.getpid()
+        _children_started[os.getpid()] += 1
+        is_busy = _children_started[os.getpid()] > MAX_SINGLE_USE_HELPERS
+        self._is_single_use = not is_orphan and not is_busy
+
         self._link, theirs = _socket.socketpair()
         self._identity = self._identity_now()
         try:
@@ -35,20 +56,27 @@ class Hasher:
             self._link.setblocking(True)  # noqa: FBT003 - positional-only
             theirs.setblocking(True)  # noqa: FBT003 - positional-only
             prevent_sigpipe(self._link)
-            self._group = _spawn(find_python(), table_path, theirs.fileno())
+            self._group = _spawn(find_python(), table_path, theirs.fileno(), is_orphan=is_orphan)
         except BaseException:
             self._link.close()
             raise
         finally:
             theirs.close()
-        with suppress(ChildProcessError):  # the program ignores SIGCHLD, or was quicker
-            posix.waitpid(self._group, 0)
+
+        if is_orphan:
+            self._collect_child()  # which has only forked the helper
+        elif not self._is_single_use and "multiprocessing.util" in sys.modules:
+            # The workers of multiprocessing do not run the handlers of `atexit`.
+            sys.modules["multiprocessing.util"].Finalize(None, self.close, exitpriority=0)
 
     def ask(self, questions: list[Question]) -> list[Answer]:
+        """Hash each file. Raise OSError or EOFError if a new `Hasher` is needed."""
         if self._identity_now() != self._identity:
-            raise OSError("the program has changed its user, or closed its descriptors")
+            raise OSError("the connection is closed, or the program has changed its user")
         self._link.sendall(framed(questions), NO_SIGNAL)
         answers: list[Answer] = marshal.loads(receive(self._link))
+        if self._is_single_use:
+            self.close()
         return answers
 
     def _identity_now(self) -> tuple[int, int, int]:
@@ -61,16 +89,26 @@ class Hasher:
             return -1
 
     def close(self) -> None:
+        is_parent = self._parent_pid == os.getpid()
+        self._parent_pid = None
+
         if self._inode_now() == self._identity[-1]:
+            if is_parent:  # a fork of the program may have a copy of our end
+                with suppress(OSError):
+                    self._link.shutdown(_socket.SHUT_RDWR)
             self._link.close()
         else:  # a daemon has closed all its descriptors, and the number may be in use again
             self._link.detach()
-        if os.getpid() == 1:  # as in a container: orphans become our children, and then zombies
-            with suppress(ChildProcessError):
-                posix.waitpid(-self._group, os.WNOHANG)
+
+        if is_parent:
+            self._collect_child()
+
+    def _collect_child(self) -> None:
+        with suppress(ChildProcessError):  # the program ignores SIGCHLD, or was quicker
+            posix.waitpid(self._group, 0)
 
 
-def _spawn(python: str, table_path: str, descriptor: int) -> int:
+def _spawn(python: str, table_path: str, descriptor: int, *, is_orphan: bool) -> int:
     """Start the process that hashes files, with the socket ``descriptor`` as stdin; return its id.
 
     ``table_path`` names the shared table of known hashes. The process gets a group of its own,
@@ -85,7 +123,7 @@ def _spawn(python: str, table_path: str, descriptor: int) -> int:
     }
     return posix.posix_spawn(
         python,
-        [python, "-S", "-P", "-B", "-c", _BOOT, table_path, *search_path],
+        [python, "-S", "-P", "-B", "-c", _BOOT.format(is_orphan), table_path, *search_path],
         environment,
         file_actions=[
             (os.POSIX_SPAWN_DUP2, descriptor, 0),

@@ -196,6 +196,8 @@ assert not pid or os.wait() == (pid, 0)
 """,
     "outlives the process": """
 from tiercluster.memoize.inputs import file_hashes
+from tiercluster.platforms import posix_hasher
+posix_hasher.MAX_SINGLE_USE_HELPERS = 0
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 check()
 os.killpg(file_hashes._idle[0]._group, signal.SIGKILL)
