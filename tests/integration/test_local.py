@@ -262,7 +262,7 @@ def test_a_wrong_argument_is_named_and_creates_nothing(
 def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> None:
     home = LocalDirectory(place).path
     home.mkdir()
-    home.chmod(0o750)
+    home.chmod(0o755)
     with pytest.raises(Unavailable, match="accessible to other users"):
         use(place)
     home.chmod(0o700)

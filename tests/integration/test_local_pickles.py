@@ -78,9 +78,16 @@ def test_the_secret_is_never_where_a_cache_is(home: Path, monkeypatch: Patch, st
     assert not secret_path().exists()
 
 
+def test_a_secret_is_made_private_again_after_its_group_gained_access(home: Path) -> None:
+    keys = keys_for(home)
+    secret_path().chmod(0o660)
+    assert keys_for(home) == keys
+    assert stat.S_IMODE(secret_path().stat().st_mode) == 0o600
+
+
 def test_a_secret_that_others_can_read_or_that_is_empty_is_not_used(home: Path) -> None:
     keys_for(home)
-    secret_path().chmod(0o640)
+    secret_path().chmod(0o644)
     with pytest.raises(SerializationError, match="only you can access"):
         keys_for(home)
     secret_path().chmod(0o600)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory, default_parent
 from tiercluster.platforms.files import sync_file
-from tiercluster.platforms.permissions import is_private
+from tiercluster.platforms.permissions import revoke_group_access
 from tiercluster.platforms.portable import system
 from tiercluster.values.signed import Secret, checked_secrets
 
@@ -92,7 +92,7 @@ def read_or_create(path: Path) -> bytes:
     descriptor = system.open(path, os.O_RDONLY | system.O_NONBLOCK)  # a pipe must not block
     with open(descriptor, "rb") as file:
         status = os.fstat(file.fileno())
-        if not (is_private(status) and stat.S_ISREG(status.st_mode)):
+        if not (stat.S_ISREG(status.st_mode) and revoke_group_access(file.fileno())):
             raise ValueError("it is not a file that only you can access; remove it")
         return file.read(MAX_FILE_BYTES).strip()
 

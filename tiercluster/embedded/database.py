@@ -191,10 +191,10 @@ class Database:
 
         It depends on the cache's size limit, the database's size, and the free disk space.
         """
-        left_bytes = free_bytes(self.folders.store)
+        left_bytes = self.folders.free_bytes()
         self.is_disk_tight = left_bytes < TIGHT_BYTES
         size_bytes = min(
-            self.state.limit_bytes // LOG_SHARE,
+            self.folders.limit_to_memory(self.state.limit_bytes) // LOG_SHARE,
             max(self._paged_bytes(), SHORT_LOG_BYTES),
             max(left_bytes // FREE_SHARE, MIN_LOG_BYTES),
             MAX_LOG_BYTES,

@@ -21,24 +21,29 @@ import os
 import re
 import shutil
 import stat
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from io import FileIO
+from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from filelock import lock_descriptor
 from xxhash import xxh3_64_hexdigest
 
+from tiercluster.common.clock import monotonic
 from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.common.formats import record_formats
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.operations.local_directory import COPIES, TAGS, LocalDirectory
+from tiercluster.platforms.cgroups import read_memory_limit
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import allocate
-from tiercluster.platforms.machines import host_name, is_own_disk, machine_id
+from tiercluster.platforms.machines import host_name, is_in_memory, is_own_disk, machine_id
+from tiercluster.values.headroom import RESERVE_BYTES as MEMORY_RESERVE_BYTES
 
 T = TypeVar("T")
 
@@ -49,6 +54,9 @@ MAX_RESERVE_BYTES: Final = 8 * 2**20
 MIN_SPARE_BYTES: Final = 2 * 2**20  # the least that an eviction on a full disk frees
 MARKER_TRIES: Final = 1000
 MARKER_PAUSE_S: Final = 0.005
+MARKER_RENEWAL_S: Final = 30.0
+MARKER_EXPIRY_S: Final = 15 * 60.0  # also covers the difference between the clocks of two hosts
+MEMORY_SHARE: Final = 4  # a cache on a tmpfs takes at most a quarter of the memory limit
 NAME: Final = "cache.db"
 STORE: Final = "store"
 DAMAGED: Final = "damaged"
@@ -61,7 +69,13 @@ class Locked(Exception):
 
 
 class Marker:
-    """An empty, locked file that shows work in progress. The lock ends if the process dies."""
+    """An empty, locked file that shows work in progress. The lock ends if the process dies.
+
+    Attributes:
+        valid_until: The time on the monotonic clock until which others surely respect the marker.
+    """
+
+    valid_until = inf
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -77,6 +91,47 @@ class Marker:
         self._file.close()
         with suppress(OSError):
             self.path.unlink()
+
+
+class RenewedMarker(Marker):
+    """A marker for a disk that other hosts may share. They cannot see its lock, but only its age.
+
+    A thread keeps the file's modification time recent, even while the program is idle.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.valid_until = monotonic() + MARKER_EXPIRY_S / 2
+        self._in_use = threading.Lock()  # unlike an Event, it is safe to release in a finalizer
+        self._in_use.acquire()
+        self._thread = threading.Thread(target=self._renew, name="tiercluster-marker", daemon=True)
+        with suppress(RuntimeError):  # without a thread, the engine replaces the marker in time
+            self._thread.start()
+
+    def _renew(self) -> None:
+        while not self._in_use.acquire(timeout=MARKER_RENEWAL_S):
+            now = monotonic()
+            with suppress(OSError):
+                os.utime(self.path)
+                self.valid_until = now + MARKER_EXPIRY_S / 2
+
+    def remove(self) -> None:
+        with suppress(RuntimeError):  # removed twice, never started, or in the thread itself
+            self._in_use.release()
+            self._thread.join(timeout=1.0)  # Python warns of a fork while other threads exist
+        super().remove()
+
+
+def _has_expired(marker: Path) -> bool:
+    """Return whether a process on another host has ceased to renew its marker."""
+    # Shared file systems cache a file's times. Changing an attribute makes them ask the server.
+    with suppress(OSError):
+        marker.chmod(0o600)
+
+    try:
+        return time.time() - marker.lstat().st_mtime > MARKER_EXPIRY_S
+    except FileNotFoundError:
+        return True
 
 
 def is_marked(path: Path) -> bool:
@@ -158,6 +213,7 @@ class Folders:
         self.store = self._top / STORE
         self.files = self.store / "files"
         self._me = User.here(self._top)
+        self._is_in_memory = is_in_memory(self._top)
         self._contain()
 
     def locked(self, work: Callable[[], T]) -> T:
@@ -206,7 +262,8 @@ class Folders:
         others, so of two that come at once, at most one stays.
         """
         self._users.mkdir(exist_ok=True)
-        marker = Marker(self._users / ".".join(self._me))
+        path = self._users / ".".join(self._me)
+        marker = Marker(path) if self._me.disk == "own" else RenewedMarker(path)
         try:
             self.count_users()
         except BaseException:
@@ -224,13 +281,14 @@ class Folders:
             other = User(*path.name.split(".", len(User._fields) - 1))
             if other.view == self._me.view:
                 count += 1 if is_marked(path) else 0
-            elif self._me.has_outlived(other):
+            elif self._me.has_outlived(other) or (other.disk != "own" and _has_expired(path)):
                 path.unlink(missing_ok=True)
             else:
                 raise Unavailable(
                     f"{self.directory.parent} is in use on the host {other.host}, and a local "
                     "cache serves one machine: choose a directory on a local disk, or run a "
-                    f"cluster. If no program uses it any more, remove {self.directory.name}/users"
+                    "cluster. If no program uses it any more, wait "
+                    f"{MARKER_EXPIRY_S / 60:.0f} minutes, or remove {self.directory.name}/users"
                 )
         return count
 
@@ -282,7 +340,7 @@ class Folders:
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
             file_bytes = (self.store / NAME).stat().st_size
             wanted_bytes = RESERVE_BYTES + min(file_bytes // RESERVE_SHARE, MAX_RESERVE_BYTES)
-            spare_bytes = free_bytes(self.store)
+            spare_bytes = self.free_bytes()
             if paged_bytes is not None:
                 wanted_bytes += max(paged_bytes - file_bytes, 0)
                 spare_bytes = max(spare_bytes - MIN_SPARE_BYTES // 2, 0)
@@ -292,9 +350,27 @@ class Folders:
             elif size_bytes > file.tell() and not allocate(file.fileno(), 0, size_bytes):
                 file.write(bytes(size_bytes - file.tell()))
 
+    def free_bytes(self) -> int:
+        """Return the space left for the store. On a tmpfs, that depends on the memory limit."""
+        disk_bytes = free_bytes(self.store)
+        memory = read_memory_limit() if self._is_in_memory else None
+        if memory is None:
+            return disk_bytes
+        return min(disk_bytes, max(memory.free_bytes - MEMORY_RESERVE_BYTES, 0))
+
+    def limit_to_memory(self, size_bytes: int) -> int:
+        """Return the cache's size, reduced to its share of the memory limit if it is on a tmpfs.
+
+        The kernel cannot reclaim the files of a tmpfs when the program needs more memory.
+        """
+        memory = read_memory_limit() if self._is_in_memory else None
+        if memory is None:
+            return size_bytes
+        return min(size_bytes, memory.limit_bytes // MEMORY_SHARE)
+
     def check_space(self, size_bytes: int) -> None:
         """Raise OSError if writing so much would leave no room for an eviction."""
-        if free_bytes(self.store) < size_bytes + RESERVE_BYTES // 2:
+        if self.free_bytes() < size_bytes + RESERVE_BYTES // 2:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def use_reserve(self) -> None:

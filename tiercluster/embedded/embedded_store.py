@@ -26,7 +26,7 @@ from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metad
 from . import entries, eviction, value_files
 from .connection import EmbeddedConnection, Size
 from .database import Database
-from .directory import DAMAGED, free_bytes
+from .directory import DAMAGED
 from .engine import Engine
 from .entries import Transaction, end_of
 from .transfers import FileDownload, FileUpload
@@ -300,7 +300,7 @@ def _usage(database: Database) -> Usage:
         entries=count,
         used_bytes=database.used_bytes(),
         limit_bytes=state.limit_bytes,
-        free_disk_bytes=free_bytes(folders.store),
+        free_disk_bytes=folders.free_bytes(),
         files=files,
         processes=folders.count_users(),
     )

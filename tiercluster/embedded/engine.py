@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final, TypeVar, assert_never
 from weakref import WeakValueDictionary
 
-from tiercluster.common.clock import awake_time
+from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.local_directory import LocalDirectory
@@ -275,7 +275,9 @@ class Engine:
 
     def _attempt(self, work: Callable[[Database], T], failures: list[Failure]) -> T:
         database = self._database
-        if database is None or self._pid != os.getpid() or not database.is_current():
+        # While this process was suspended, another host may have taken its marker for abandoned.
+        has_lapsed = self._marker is not None and self._marker.valid_until < monotonic()
+        if database is None or has_lapsed or self._pid != os.getpid() or not database.is_current():
             database = None
             self._close()
         if Failure.DAMAGED not in failures:

@@ -21,7 +21,7 @@ from tiercluster.values.keys import LOCKS_MARK
 
 from . import value_files
 from .database import PAGE_BYTES, Database
-from .directory import MIN_SPARE_BYTES, RESERVE_BYTES, free_bytes
+from .directory import MIN_SPARE_BYTES, RESERVE_BYTES
 from .entries import ROW_BYTES, Transaction, heads_where
 from .rows import Head, read_head
 
@@ -58,12 +58,13 @@ def capacity(database: Database, written_bytes: int = 0) -> int:
     """
     state = database.read_state()
     used_bytes = database.used_bytes()
-    disk_bytes = used_bytes + written_bytes + free_bytes(database.folders.store)
+    disk_bytes = used_bytes + written_bytes + database.folders.free_bytes()
     database.fit_log()
     earlier_bytes = used_bytes - (state.position - state.tidied)
     spare_bytes = min(max(disk_bytes // SPARE_SHARE, MIN_SPARE_BYTES), MAX_SPARE_BYTES)
     on_disk = max(disk_bytes - spare_bytes, earlier_bytes, MIN_SIZE_BYTES)
-    return min(on_disk, state.limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
+    limit_bytes = database.folders.limit_to_memory(state.limit_bytes)
+    return min(on_disk, limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
 
 
 def room_on_full_disk(size_bytes: int, database: Database) -> int:
@@ -74,7 +75,7 @@ def room_on_full_disk(size_bytes: int, database: Database) -> int:
     database.fit_log()
     used_bytes = database.used_bytes()
     needed_bytes = size_bytes + MIN_SPARE_BYTES
-    left_bytes = free_bytes(database.folders.store)
+    left_bytes = database.folders.free_bytes()
     if left_bytes < needed_bytes:  # else a quota is exceeded, and the free space means nothing
         needed_bytes -= min(left_bytes, size_bytes)
     return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
@@ -122,7 +123,7 @@ def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
     """Delete the first of these entries, as many as suit one short transaction; return those."""
     removed = []
     database = change.database
-    affordable_bytes = free_bytes(database.folders.store) // WRITE_FACTOR
+    affordable_bytes = database.folders.free_bytes() // WRITE_FACTOR
     left_bytes = min(STEP_BYTES, database.log_bytes, affordable_bytes)
     for head in heads:
         change.remove(head)
@@ -139,7 +140,7 @@ def _settle(change: Transaction) -> bool:
     Recently written entries are evicted last. Return False if more remain to be marked.
     """
     state = change.state
-    disk_bytes = change.database.used_bytes() + free_bytes(change.database.folders.store)
+    disk_bytes = change.database.used_bytes() + change.database.folders.free_bytes()
     share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE
     last = state.position - share_bytes
     if last <= state.settled:

@@ -21,6 +21,7 @@ from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
 from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
 
@@ -55,7 +56,7 @@ class FileUpload:
     def expect(self, size_bytes: int) -> Procedure[None]:
         yield from on_database(partial(self._admit, size_bytes))
 
-    def send(self, buffers: Sequence[Buffer]) -> Procedure[None]:
+    def send(self, buffers: Sequence[Piece]) -> Procedure[None]:
         if not (size_bytes := sum(map(len, buffers))):
             return
         before = self._manifest
@@ -94,11 +95,15 @@ class FileUpload:
         space, or if an optional value would evict others that took far longer to compute.
         """
         room_bytes = eviction.capacity(database, self._written_bytes)
-        limit_bytes = database.state.limit_bytes
+        limit_bytes = database.folders.limit_to_memory(database.state.limit_bytes)
         if size_bytes > MAX_SHARE * limit_bytes:
+            if limit_bytes < database.state.limit_bytes:
+                remedy = "raise the memory limit, or move the cache from its tmpfs to a disk"
+            else:
+                remedy = "pass local() a larger size"
             raise ValueTooLarge(
                 f"the value is {short_size(size_bytes)} or more, but this cache can store at most "
-                f"{short_size(MAX_SHARE * limit_bytes)} per value: pass local() a larger size"
+                f"{short_size(MAX_SHARE * limit_bytes)} per value: {remedy}"
             )
         if size_bytes > room_bytes:
             raise NotKept(NO_SPACE)
@@ -119,7 +124,7 @@ class FileUpload:
         return engine, wait_s, engine.read(partial(self._admit, self._manifest.size_bytes), wait_s)
 
     def _write(
-        self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Buffer]
+        self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Piece]
     ) -> None:
         try:
             folders.check_space(part.size_bytes)

@@ -24,7 +24,13 @@ from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.files import HAS_DIR_FD, LASTING_TEMP
-from tiercluster.platforms.permissions import is_own, is_private, lets_others_replace
+from tiercluster.platforms.permissions import (
+    is_open_to_group_only,
+    is_own,
+    is_private,
+    lets_others_replace,
+    revoke_group_access,
+)
 from tiercluster.platforms.portable import system
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
@@ -228,11 +234,35 @@ class LocalDirectory:
                 f"{self.name} belongs to another user: remove it, choose another directory, or "
                 f"run `chown -R {system.geteuid()} {self.name}` if you trust that user"
             )
-        if not is_private(found):
+        if not is_private(found) and not self._restore_privacy(found):
             raise Unavailable(
                 f"{self.name} is accessible to other users: remove it, or run `chmod -R go= "
                 f"{self.name}` if you trust them"
             )
+
+    def _restore_privacy(self, found: os.stat_result) -> bool:
+        """Revoke the group's access, unless others have access too, or own anything inside.
+
+        Return whether the directory is private now. Nobody else can then reach what is inside.
+        """
+        if not is_open_to_group_only(found):
+            return False
+
+        with closing(OpenFile(self.name, _FOLDER)) as folder:
+            is_same_folder = os.path.samestat(folder.stat(), found)
+            if not is_same_folder or not _owns_contents(self.name):
+                return False
+            return revoke_group_access(folder.descriptor)
+
+
+def _owns_contents(top: Path) -> bool:
+    """Return whether everything in a folder, at any depth, belongs to this process's user."""
+    for folder, subfolders, files in os.walk(top):
+        for name in (*subfolders, *files):
+            with suppress(FileNotFoundError):  # another process is already using the cache
+                if not is_own(os.lstat(os.path.join(folder, name))):
+                    return False
+    return True
 
 
 def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
@@ -242,13 +272,18 @@ def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
 
 
 def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Path:
-    """Return the user's cache directory, or SPARE_PARENT if that is read-only or on the network.
+    """Return the user's cache directory, or SPARE_PARENT if there is no usable local one.
 
     In the second case, ``on_fallback`` is called with the reason.
     """
     from platformdirs import user_cache_dir  # noqa: PLC0415 - most programs name a directory
 
-    path = Path(os.environ.get("XDG_CACHE_HOME") or user_cache_dir())
+    try:
+        path = Path(os.environ.get("XDG_CACHE_HOME") or user_cache_dir())
+    except RuntimeError:  # HOME is not set, and the user has no entry in /etc/passwd
+        on_fallback("this user has no home directory")
+        return SPARE_PARENT
+
     if not path.is_absolute():
         on_fallback(f"{path} is not an absolute path")
     elif not os.access(_nearest(path), os.W_OK):

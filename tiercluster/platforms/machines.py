@@ -32,6 +32,13 @@ def is_own_disk(folder: Path) -> bool:
     return False
 
 
+def is_in_memory(folder: Path) -> bool:
+    """Return whether the folder is on a tmpfs, whose files count against a memory limit."""
+    with suppress(OSError):
+        return file_system_type(folder) == "tmpfs"
+    return False
+
+
 def host_name() -> str:
     """Return the machine's name. On Windows, `platform.node` would run a program or query WMI."""
     return os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else platform.node()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from contextlib import suppress
 
 from .portable import system
 
@@ -23,6 +24,24 @@ def is_own(status: os.stat_result) -> bool:
 def is_private(status: os.stat_result) -> bool:
     """Return whether only this process's user can access the file."""
     return not _HAS_MODES or (is_own(status) and not status.st_mode & 0o077)
+
+
+def is_open_to_group_only(status: os.stat_result) -> bool:
+    """Return whether the file is this user's, and its group but nobody else has access, too."""
+    return is_own(status) and not is_private(status) and not status.st_mode & stat.S_IRWXO
+
+
+def revoke_group_access(descriptor: int) -> bool:
+    """Make the user's own file private if only its group has access. Return whether it is private.
+
+    Kubernetes gives a pod's ``fsGroup`` access to all files of a volume whenever the pod starts.
+    """
+    status = os.fstat(descriptor)
+    if is_open_to_group_only(status):
+        with suppress(OSError):
+            system.fchmod(descriptor, stat.S_IMODE(status.st_mode) & ~stat.S_IRWXG)
+        status = os.fstat(descriptor)  # some file systems ignore the change
+    return is_private(status)
 
 
 def lets_others_replace(folder: os.stat_result) -> bool:
