@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from itertools import chain
+from operator import length_hint
 from typing import Any, Final, NoReturn
 
 import cbor2
@@ -215,11 +216,9 @@ def _has_long_string(plain: Any) -> bool:
     else:
         items = (plain,)
 
-    if len(items) <= MAX_SEARCHED_ITEMS:
-        for item in items:
-            if (type(item) is str or type(item) is bytes) and len(item) > MAX_WHOLE_BYTES:
-                return True
-    return False
+    if not 0 < len(items) <= MAX_SEARCHED_ITEMS:
+        return False
+    return max(map(length_hint, items)) > MAX_WHOLE_BYTES  # the hint of a number is 0
 
 
 def _long_text(text: str) -> LongString:
