@@ -33,7 +33,7 @@ from tiercluster.platforms.machines import host_name
 from tiercluster.platforms.paths import os_path, slashed, spellings_of
 from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.sections import Buffer
+from tiercluster.values.pieces import Piece, views_for_sampling
 
 from . import doubles, environment, files
 from .depends_on import UncheckableInput
@@ -513,7 +513,7 @@ def _private_path_prefixes(project: str, home_directory: str) -> frozenset[str]:
     return frozenset(prefix for directory in directories for prefix in spellings_of(directory))
 
 
-def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
+def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]) -> bool:
     """Return whether a result contains a path that begins with one of the prefixes.
 
     This searches the strings in ``value``, and samples of its serialized form in ``buffers``.
@@ -542,10 +542,10 @@ def _encode_prefixes(prefixes: frozenset[str]) -> tuple[bytes, ...]:
     return (*as_file_names, *as_numpy_strings)
 
 
-def _samples_of(buffers: Sequence[Buffer]) -> Iterator[bytes]:
+def _samples_of(buffers: Sequence[Piece]) -> Iterator[bytes]:
     """Yield about `SAMPLE_COUNT` evenly spaced sections of the buffers, or all of small ones."""
     total_bytes = sum(map(len, buffers))
     spacing = max(total_bytes // SAMPLE_COUNT, SAMPLE_BYTES)
-    for buffer in buffers:
+    for buffer in views_for_sampling(buffers, spacing):
         for start in range(0, len(buffer), spacing):
-            yield memoryview(buffer)[start : start + SAMPLE_BYTES].tobytes()
+            yield buffer[start : start + SAMPLE_BYTES].tobytes()

@@ -55,6 +55,7 @@ from tiercluster.values.classes import (
     set_attributes,
     with_attributes,
 )
+from tiercluster.values.headroom import PickleFile, require_memory
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import stays_in_band
 
@@ -111,9 +112,10 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     Raises:
         WouldBeLost: The check has found that the value would not come back the same.
     """
-    file = io.BytesIO()
+    file = PickleFile()
     buffers: list[list[Buffer]] = []
     pickler = _GuardedPickler(file, buffers) if is_guarded else _Pickler(file, buffers)
+    file.watch(pickler)
     pickler.dump(value)
     # A second pickle tells `load` what to verify. It consists mostly of references into the first.
     pickler.dump(pickler.expected_attributes.copy())
@@ -147,6 +149,8 @@ def _verify_by_loading(
     stream: bytes, arrays: Sequence[Buffer], possible_losses: Sequence[_PossibleLoss]
 ) -> None:
     """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out."""
+    require_memory(2 * len(stream) + sum(map(len, arrays)))
+
     buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
     unpickler.load()  # the result

@@ -32,6 +32,7 @@ from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, Input, Kind, Root
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
+from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
@@ -68,7 +69,7 @@ class Draft(NamedTuple):
         finish: Takes the signed trace, and returns the bytes and flags to store.
     """
 
-    buffers: Sequence[Buffer]
+    buffers: Sequence[Piece]
     inputs: tuple[Input, ...]
     finish: Callable[[bytes], tuple[bytes | Large, int]]
 
@@ -195,7 +196,7 @@ class ResultCodec(ValueCodec):
 
         return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
 
-    def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+    def _assembled(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
         """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
         total_bytes = sum(map(len, buffers))
         are_buffers_large = total_bytes >= len(buffers) * MIN_UNJOINED_BYTES
