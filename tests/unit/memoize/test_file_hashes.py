@@ -132,7 +132,7 @@ def test_a_second_run_needs_no_process_for_an_unchanged_file(
     monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", -1)
     assert is_hashed_right(file)
     monkeypatch.setattr(file_hashes, "_digests", Recent(1))
-    monkeypatch.delattr(file_hashes, "_ask")
+    monkeypatch.delattr(file_hashes, "_ask_any_hasher")
     assert is_hashed_right(file)
 
 
