@@ -157,7 +157,7 @@ def test_custom_keys_that_differ_in_their_last_digit_are_no_variants(
         return number, Model()
 
     monkeypatch.setattr(
-        Trust, "objections", lambda _, call, *rest: [] if call.key == b"n:1" else ["x"]
+        Trust, "find_objections", lambda _, call, *rest: [] if call.key == b"n:1" else ["x"]
     )
     f = cache.cached(key="n:{number}")(wrap)
     assert [f(number)[0] for number in (1, 2, 2, 3)] == [1, 2, 2, 3]

@@ -149,7 +149,7 @@ class Explainer:
                 self._keys.scheme.searches_all_variants = True
 
             trace = unpack_trace(entry.metadata.trace) or Trace()
-            changed = self._keys.advisories.changed(trace.advisories, call)
+            changed = self._keys.advisories.find_changed(trace.advisories, call)
             return Hit(self._api.space.text(encoded_key), changed)
         return None
 
@@ -202,7 +202,7 @@ class Explainer:
         trace = unpack_trace(packed_trace)
         if trace is None:
             return ["the format of its trace"]
-        check = partial(self._trust.objections, call, packed_trace, trace)
+        check = partial(self._trust.find_objections, call, packed_trace, trace)
         changed: list[str] = yield FileWork(check)
         return changed
 

@@ -368,7 +368,7 @@ class CacheFill:
 
         metadata = result.metadata
         if trace:
-            metadata = metadata._replace(trace=self._context.trust.signed(result.call, trace))
+            metadata = metadata._replace(trace=self._context.trust.sign(result.call, trace))
 
         payload, payload_flags = finish(metadata.trace)
         is_batch = len(self._calls) > 1

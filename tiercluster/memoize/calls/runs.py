@@ -275,9 +275,9 @@ class DefaultKeyRun:
 
         # Library versions and secrets are stored, too. A change of those causes only a warning.
         inherited = list(self._watch.advisories)
-        advisories = self._keys.advisories.of_run(call, inputs.secrets, inherited)
+        advisories = self._keys.advisories.collect(call, inputs.secrets, inherited)
         if advisories:
-            self._keys.advisories.pass_on(advisories)
+            self._keys.advisories.report_to_callers(advisories)
 
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
         traces = {}

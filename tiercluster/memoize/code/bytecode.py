@@ -718,7 +718,10 @@ class _ValueTracer:
         self.target = ""
 
     def step(self, index: int) -> bool:
-        """Simulate one instruction, and return whether the value can be followed any further."""
+        """Simulate one instruction, and return whether the value can be followed any further.
+
+        If the instruction consumes the value, record how in ``access``.
+        """
         previous, current, following = self._instructions[index - 1 : index + 2]
         if self._follow_lookup(previous, current):
             return True
@@ -733,6 +736,7 @@ class _ValueTracer:
             self.target = target
             return False
 
+        # The value may become an item of a new container, as in ``[value, other]``.
         if current.name in _CONTAINER_BUILDERS:
             item_count = 1 - (current.effect or 0)  # it pops the items, and pushes the container
             if self._depth < item_count:
@@ -822,13 +826,18 @@ def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:
 
 
 def _parse_selectors(instructions: Sequence[Instruction], index: int) -> Iterator[Selector]:
-    """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``index``."""
+    """Yield the chain of lookups that begins at instruction ``index``.
+
+    For ``config.rates[year]``, these are the attribute ``rates`` and the subscript ``year``. The
+    chain ends at the first instruction that does anything else.
+    """
     while True:
         match _as_pairs(instructions[index : index + _MAX_SELECTOR_INSTRUCTIONS]):
             case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:  # .get(key)
                 selector = _keyed_selector(Lookup.GET, key)
                 index += 3
             case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _is_atom(default):
+                # .get(key, default)
                 selector = _keyed_selector(Lookup.GET, key)
                 index += 4
             case [("LOAD_ATTR", name), *_]:  # .name

@@ -53,31 +53,39 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
                 return False  # the call comes before any check
 
             not_yet_written.discard(_written_name(use))
-            may_check_any_attribute = use.name in _ATTRIBUTE_CHECKS
-            if not_yet_written and (may_check_any_attribute or not_yet_written.intersection(names)):
+            may_check_any_attribute = use.name in _ATTRIBUTE_CHECKS  # `hasattr` or `getattr`
+            reads_unwritten_name = not not_yet_written.isdisjoint(names)
+            if reads_unwritten_name or (may_check_any_attribute and not_yet_written):
                 return True
         not_yet_written.discard(statement.variable)
     return False
 
 
 def writes_in(code: CodeType) -> Iterator[Write]:
-    """Yield a function's writes to globals, closure variables, attributes and containers."""
+    """Yield a function's writes to globals, closure variables, attributes and containers.
+
+    Each `Write` says whether the value depends on the function's arguments. To know that, the flow
+    of the arguments through local variables is tracked along the way.
+    """
     local_names = (*code.co_varnames, *code.co_cellvars)
     origins = _ParameterOrigins(code)
 
     for statement in statements_of(code):
         uses = statement.uses
+        # An assignment to a variable: ``name = ...``
         if statement.variable in local_names:
             origins.record_flow(uses, into=statement.variable)
         elif statement.variable is not None:
             yield Write(statement.variable, is_from_arguments=bool(origins.parameters_behind(uses)))
 
+        # A write into an object: ``x.name = ...``, ``name[key] = ...`` or ``name.append(...)``
         for index, use in enumerate(uses):
             name = _written_name(use)
             if name is None:
                 continue
 
-            # In ``owner[key] = value``, Python evaluates the owner and the key last.
+            # A parameter that also selects the destination, as in ``memo[key] = load(key)``, is
+            # disregarded. Python evaluates the destination after the value.
             destination = uses[index:] if use.access is Access.WRITE else [use]
             only_in_value = origins.parameters_behind(uses) - origins.parameters_behind(destination)
             yield Write(name, is_from_arguments=bool(only_in_value))

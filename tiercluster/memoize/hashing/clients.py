@@ -160,12 +160,13 @@ class Settings:
     """
 
     def __init__(self, client: Any, function: str = "") -> None:
+        """Read and hash the settings of an API client, for the cached function of this name."""
         self._client = client
         self._client_class: type = type(client)
         self._function = function
         library = sys.modules.get(package_of(self._client_class))
         self._library_version = globals_in(library).get("__version__")
-        self._credential_variables = secrets.of_environment()
+        self._credential_variables = secrets.credential_variables()
         self._component_numbers: dict[int, int] = {}  # of the components so far, by id
 
         self.foreign_objects: list[Any] = []

@@ -192,6 +192,15 @@ class _DeferredEntry(NamedTuple):
     context: _Context
 
 
+class _HashedCaches:
+    """The hashes of all entries in the internal caches of one value's objects."""
+
+    def __init__(self) -> None:
+        self.all_entries: dict[bytes, CacheEntry] = {}  # by the id of the entry
+        self.entries_in_key: list[list[bytes]] = []  # pairs of an id and a hash
+        self.first_error: str | None = None  # why one of the latter could not be hashed
+
+
 class _Graph:
     """The state of the walk through one value, in which each object is described only once.
 
@@ -201,12 +210,14 @@ class _Graph:
     """
 
     def __init__(self) -> None:
+        """Start a walk through a value, with no objects visited yet."""
         self.descriptions: dict[int, list[Any]] = {}  # by the id of the object
         self.class_descriptions: dict[int, list[Any]] = {}  # by the id of the class
         self.kept_alive: list[Any] = []  # so that no other object can reuse one of those ids
         self.in_progress: set[int] = set()  # the ids of the objects on the current path
         self.objects = 0  # how many objects with attributes have been visited
 
+        # Objects that are represented by a number, which is their index in this list.
         self.numbered: list[Any] = []
         self.queue: deque[tuple[Any, _Context]] = deque()  # numbered, but not yet described
         self.dequeued: Any = None  # the object from the queue that is being described
@@ -216,11 +227,15 @@ class _Graph:
         self.singleton_names: dict[type, dict[int, str]] = {}
         self.plain_strings: set[str] = set()  # known to name no file or environment variable
 
+        # The internal caches of objects, such as cached properties, are hashed after the walk.
         self.deferred_entries: list[_DeferredEntry] = []
-        self.cache_owner_indexes: dict[int, int] = {}  # by id, the count of ``objects`` before it
-        self.cache_owner_repeats: list[tuple[int, int]] = []  # that count at a repeat, and at first
+        # Where in the walk each object with such a cache first occurred, by its id. And for each
+        # time that one occurred again, that position and the first.
+        self.cache_owner_indexes: dict[int, int] = {}
+        self.cache_owner_repeats: list[tuple[int, int]] = []
 
-        self.mutables: list[Any] = []  # one item for each occurrence; see `_SharingTracker`
+        # Further findings, which go into the fingerprint.
+        self.mutables: list[Any] = []  # lists, dicts and the like, once for each occurrence
         self.user_objects: list[ObjectSnapshot] = []
         self.stream_positions: list[StreamPosition] = []
         self.unsorted_matrix_digests: list[bytes] = []
@@ -303,7 +318,7 @@ class Description:
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
         self._labels = labels
         self._hash_by = hash_by
-        self._checkout = checkout
+        self._checkout = checkout  # the project's directory, which is left out of paths
         self.definitions: dict[Symbol, Any] = {}
         self.paths: list[str] = []
         self.secrets: dict[str, str] = {}
@@ -421,6 +436,7 @@ class Description:
         Raises:
             TypeError: The value cannot be hashed.
         """
+        # The user may have declared the value a constant, whose hash is already known.
         if CONSTANTS and id(value) in CONSTANTS:
             constant = self.find_constant(value)
             if constant is not None:
@@ -430,6 +446,7 @@ class Description:
         if kind in PRIMITIVES:
             return value
 
+        # Code can tell one list that occurs twice from two equal lists, so keep track of them.
         is_mutable = kind.__hash__ is None
         if is_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables.append(value)
@@ -440,10 +457,16 @@ class Description:
         return self._describe_once(value, max_depth)
 
     def _describe_once(self, value: Any, max_depth: int) -> list[Any]:
-        """Return a short description of an object, which is reused if the object occurs again."""
+        """Describe an object by a hash of its contents, which is reused if it occurs again.
+
+        An object that contains itself, or lies too deep, is queued for later instead.
+        """
         graph = self._graph
         value_id = id(value)
-        if value_id in graph.descriptions or self._earlier_references or self._enclosing_graphs:
+        may_have_been_visited = (
+            value_id in graph.descriptions or self._earlier_references or self._enclosing_graphs
+        )
+        if may_have_been_visited:
             previous = self._find_previous_description(value_id)
             if previous is not None:
                 return previous
@@ -460,6 +483,7 @@ class Description:
         finally:
             graph.in_progress.discard(value_id)
 
+        # The description omits internal caches, so a repeat of such an object is recorded apart.
         contains_caches = len(graph.deferred_entries) > cache_entry_count
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
@@ -580,9 +604,13 @@ class Description:
         # A primitive is its own description, unless it was declared with `constant`.
         includes_constant = CONSTANTS and has_constant(items)
         plain_types = () if includes_constant else self._primitive_types
-        return [
-            item if type(item) in plain_types else self.describe(item, max_depth) for item in items
-        ]
+        descriptions = []
+        for item in items:
+            if type(item) in plain_types:
+                descriptions.append(item)
+            else:
+                descriptions.append(self.describe(item, max_depth))
+        return descriptions
 
     def _process_library_strings(self, items: Collection[Any]) -> Collection[Any]:
         """Record the files and variables that a library's strings name. Return the items to hash.
@@ -751,7 +779,7 @@ class Description:
         if kinds <= PRIMITIVES:
             if str in kinds:
                 items = list(self._process_library_strings(items))
-            return ["leaves", self._digest_of_leaves(items, kinds)]
+            return ["leaves", self._hash_primitives(items, kinds)]
 
         if len(kinds) == 1:
             description = self._describe_group(items, max_depth, nesting)
@@ -768,7 +796,7 @@ class Description:
         ]
         return ["each", *descriptions]
 
-    def _digest_of_leaves(self, primitives: Column, kinds: set[type]) -> bytes:
+    def _hash_primitives(self, primitives: Column, kinds: set[type]) -> bytes:
         return columns.digest_of_primitives(primitives, kinds)
 
     def _describe_group(self, group: Column, max_depth: int, nesting: Nesting) -> list[Any] | None:
@@ -845,10 +873,11 @@ class Description:
         if has_internal_caches:
             return None
 
-        # Such objects need reference numbers. One without attributes may be a sentinel.
-        needs_numbers = is_compared_by_identity(kind)
-        if needs_numbers and not (all(attribute_dicts) and self._assign_numbers(records)):
-            return None
+        if is_compared_by_identity(kind):
+            # Such objects need reference numbers, so that later occurrences can refer to them.
+            may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
+            if may_be_sentinel or not self._assign_numbers(records):
+                return None
         return [*attribute_columns, extras]
 
     def _assign_numbers(self, records: Column) -> bool:
@@ -914,50 +943,60 @@ class Description:
             graph.deferred_entries.append(entry)
 
     def _complete_fingerprint(self, core_digest: bytes) -> Fingerprint:
-        """Build the fingerprint of the walked value, by adding its internal caches to its hash.
+        """Build the fingerprint of the value that was just walked.
 
-        Cache entries that a cached function has filled in are left out. Otherwise, calling the
-        function would change the key of its own argument.
+        ``core_digest`` is the value's hash without the internal caches of its objects, such as
+        cached properties. Those are hashed now.
         """
         graph = self._graph
-        cache_entries: dict[bytes, CacheEntry] = {}
-        included_entries: list[list[bytes]] = []
-        refusal = None
-
+        caches = _HashedCaches()
         for deferred in graph.deferred_entries:
-            child = self._create_child(self._hash_by)
-            key_digest, inner = child._hash_cache_entry(deferred, [graph, *self._enclosing_graphs])
-            entry_id = digest_of(
-                [core_digest, deferred.object_index, deferred.attribute, key_digest]
-            )
-            cache_entries[entry_id] = CacheEntry(
-                deferred.attribute, deferred.role, inner.core_digest
-            )
-            cache_entries.update(inner.entries)
-
-            fill = find_fill(entry_id, cache_entries[entry_id])
-            if fill is None:  # the program may have assigned this entry
-                included_entries.append([entry_id, inner.digest])
-                refusal = refusal or inner.refusal
-                self._merge_child(child)
-            elif fill.replaced_digest:  # hash what was there before the cached function ran
-                included_entries.append([entry_id, fill.replaced_digest])
+            self._add_cache_entry(deferred, core_digest, caches)
 
         return Fingerprint(
-            digest=self._add_details(core_digest, included_entries),
+            digest=self._add_details(core_digest, caches.entries_in_key),
             core_digest=core_digest,
-            entries=cache_entries,
+            entries=caches.all_entries,
             positions=graph.stream_positions,
-            refusal=refusal,
+            refusal=caches.first_error,
             secrets=self.secrets,
             objects=graph.user_objects,
             kinds=set(map(type, graph.numbered)),
         )
 
-    def _add_details(self, core_digest: bytes, cache_entries: list[list[bytes]]) -> bytes:
-        """Extend the hash of the walked value with the details that it leaves out.
+    def _add_cache_entry(
+        self, deferred: _DeferredEntry, core_digest: bytes, caches: _HashedCaches
+    ) -> None:
+        """Hash one entry of an object's internal cache, and add it to ``caches``.
 
-        These details belong in a key, but they may change even if nothing mutates the value.
+        An entry that a cached function has filled in stays out of the key. Otherwise, calling the
+        function would change the key of its own argument.
+        """
+        # Each entry gets a walk of its own, so that its hash does not depend on the other entries.
+        child = self._create_child(self._hash_by)
+        enclosing_graphs = [self._graph, *self._enclosing_graphs]
+        key_digest, fingerprint = child._hash_cache_entry(deferred, enclosing_graphs)
+
+        entry_id = digest_of([core_digest, deferred.object_index, deferred.attribute, key_digest])
+        entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.core_digest)
+        caches.all_entries[entry_id] = entry
+        caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
+
+        fill = find_fill(entry_id, entry)
+        if fill is None:
+            # The program itself may have assigned this entry, so it can affect the result.
+            caches.entries_in_key.append([entry_id, fingerprint.digest])
+            caches.first_error = caches.first_error or fingerprint.refusal
+            self._merge_child(child)
+        elif fill.replaced_digest:
+            # Use what was there before the cached function ran, so that the key stays the same.
+            caches.entries_in_key.append([entry_id, fill.replaced_digest])
+
+    def _add_details(self, core_digest: bytes, cache_entries: list[list[bytes]]) -> bytes:
+        """Extend a value's hash with details such as its caches and the positions of its streams.
+
+        These details belong in a key. They are kept out of ``core_digest`` because they can change
+        while the value is merely read, and ``core_digest`` serves to detect mutations.
         """
         graph = self._graph
         caches = [cache_entries, graph.cache_owner_repeats] if cache_entries else []
@@ -1200,7 +1239,9 @@ class Description:
         parts = _identifying_parts(value)
         if parts is not None:
             return ["object", self._describe_class(kind), *self._describe_items(parts, max_depth)]
-        return self._describe_instance(value, max_depth)
+
+        description = self._describe_special_instance(value, max_depth)
+        return description or self._describe_class_and_state(value, max_depth)
 
     def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
         """Describe a pathlib path alike on all machines, and record the file that it names."""
@@ -1222,15 +1263,18 @@ class Description:
 
         return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
 
-    def _describe_instance(self, value: Any, max_depth: int) -> list[Any]:
-        """Describe an instance of any other class, usually by its class and its attributes."""
+    def _describe_special_instance(self, value: Any, max_depth: int) -> list[Any] | None:
+        """Describe an object that is not hashed by its attributes alone; None for any other."""
         kind: type = type(value)
         if id(value) in self._handles:  # already known to contain something unhashable
             raise self._handles[id(value)].error
 
+        # A logger or a lock does not affect results. But inside a library's object, a lock is a
+        # sign that the object is a handle, such as a connection, so it must not be overlooked.
         if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
-            return ["inert"]  # such as a logger or a lock
+            return ["inert"]
 
+        # Within a library's object, that library's own global objects are identified by name.
         if self._context.holder is not Holder.USER:
             singleton_name = self._singleton_name(value)
             if singleton_name:
@@ -1243,10 +1287,16 @@ class Description:
 
         if may_be_client(kind) and holds_headers(value):
             return self._describe_api_client(value, max_depth)
+        return None
 
+    def _describe_class_and_state(self, value: Any, max_depth: int) -> list[Any]:
+        """Describe an object by its class, its attributes, and its type arguments if it has any."""
+        kind: type = type(value)
         state = self._read_state(value)
         contents = self._describe_state(value, state, self._context_inside(value), max_depth)
-        generic_alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None  # ``Box[int]``
+
+        # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
+        generic_alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
         type_hint = generic_alias and self.describe(type_structure(generic_alias), max_depth)
 
         if state.is_direct or is_user_code(kind):

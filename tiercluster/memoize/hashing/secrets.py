@@ -82,7 +82,7 @@ def is_first(variable: str, credential: str) -> bool:
     return _firsts.get(variable) == credential
 
 
-def of_environment() -> Mapping[str, str]:
+def credential_variables() -> Mapping[str, str]:
     """Return the name of each environment variable that holds a credential, by its value."""
     return _variable_names_by_credential(_raw_environment())
 
@@ -155,7 +155,7 @@ def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[s
     Only attributes such as ``api_key`` and ``headers`` are examined. The credentials that were
     masked are added to ``left_out``.
     """
-    variables = of_environment()
+    variables = credential_variables()
 
     def mask(value: Any) -> Any:
         return masked(value, variables, left_out) if type(value) is str else value

@@ -53,7 +53,7 @@ class Advisories:
         self._input_checker = input_checker
         self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
 
-    def of_run(
+    def collect(
         self, call: Call, secrets: Mapping[str, str], inherited: Sequence[Input]
     ) -> tuple[Input, ...]:
         """Return the library versions and hashed secrets to store with a new result.
@@ -92,7 +92,7 @@ class Advisories:
             self._versions.put(memo_key, versions)
         return versions
 
-    def changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
+    def find_changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
         """Return the library versions and secrets recorded with a result that now differ.
 
         Those that cannot be compared are left out: a missing library, an unset secret, and another
@@ -103,7 +103,7 @@ class Advisories:
         input_checker = self._input_checker._replace(hash_secret=hash_secret)
         return input_checker.find_changed(advisories, if_unknown=False)
 
-    def caveat(self, changed: Input) -> Caveat:
+    def warning_for(self, changed: Input) -> Caveat:
         """Return the warning that a library or secret has changed since a result was computed."""
         subject = f"the {changed.change}"
         # A secret that another user has recorded more likely belongs to another account than to an
@@ -115,7 +115,7 @@ class Advisories:
         remedy = f"{self._how_to_recompute}. {_KEEP_IT.format(option_prefix)}"
         return Caveat(_OUTDATED, subject, remedy, changed.option)
 
-    def pass_on(self, advisories: Sequence[Input]) -> None:
+    def report_to_callers(self, advisories: Sequence[Input]) -> None:
         """Report a result's library versions and secrets to the cached functions that use it.
 
         Those functions are running around this call, and their results inherit the dependencies.

@@ -75,14 +75,14 @@ class FunctionKeys:
 
         Args:
             function: The user's function.
-            key: The option of `Client.cached`.
+            key: A template or function that gives the key, or None for the default key.
             tags: The templates of the tags.
-            version: The option of `Client.cached`.
-            tracking: The result of `tracking_of`.
+            version: The user's version of the function, which is part of its keys.
+            tracking: The options ``ignore``, ``hash_by``, ``depends_on`` and ``untracked``.
             home: The location of the function's script, from `home_of`.
             serializer: The serializer's name, if the function has its own.
             has_ttl: Whether the decorator sets a TTL.
-            watch: The option of `Client.cached`.
+            watch: Whether to record the files and variables that the function reads.
             caveats: The collector of the function's warnings, if it already has one.
 
         Raises:

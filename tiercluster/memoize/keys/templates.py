@@ -40,6 +40,7 @@ class TemplateBinder:
     """
 
     def __init__(self, function: Any, function_name: str, templates: Iterable[str]) -> None:
+        """Check that the templates name only parameters, and choose the signature to bind to."""
         self._signature = signature_of(function, follow_wrapped=True)
         self._wrapper_defaults: dict[str, Any] = {}
 

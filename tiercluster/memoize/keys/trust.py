@@ -79,7 +79,7 @@ class Trust:
         self._verified_versions: tuple[Input, ...] = ()
         self._comparisons = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
 
-    def signed(self, call: Call, data: bytes) -> bytes:
+    def sign(self, call: Call, data: bytes) -> bytes:
         """Return a serialized trace with its signature appended."""
         # A trace without inputs asks the reader to check nothing, so zeros will do. It then has the
         # same bytes for all results, and readers need to check those only once.
@@ -101,22 +101,28 @@ class Trust:
         if trace.inputs:
             are_unchanged = yield from self._check_inputs(encoded_key, data, trace)
             if not are_unchanged:
-                # From now on, lookups also try the other results that are stored for a call.
+                # A call can have several stored results (variants), for different states of its
+                # inputs. From now on, lookups should try the others too.
                 scheme.searches_all_variants = scheme.has_variants
                 return False
             scheme.input_checker.report_to_callers(trace.inputs)
 
-        for caveat in trace.caveats:
-            if caveat.name not in scheme.input_checker.untracked:
-                self._keys.caveats.add(caveat)
-        if trace.advisories:
+        self._repeat_warnings(trace)
+        if trace.advisories:  # library versions and secrets, whose change causes only a warning
             self._warn_about_changes(encoded_key, trace.advisories)
         return True
+
+    def _repeat_warnings(self, trace: Trace) -> None:
+        """Show the warnings that were stored with a result, unless ``untracked=`` silences them."""
+        untracked = self._keys.scheme.input_checker.untracked
+        for caveat in trace.caveats:
+            if caveat.name not in untracked:
+                self._keys.caveats.add(caveat)
 
     def _warn_about_changes(self, encoded_key: bytes, recorded: tuple[Input, ...]) -> None:
         """Warn if library versions or secrets have changed since a cached result was computed."""
         advisories = self._keys.advisories
-        advisories.pass_on(recorded)  # to the cached functions that are running around this call
+        advisories.report_to_callers(recorded)
 
         last_comparison = self._comparisons.get(recorded)
         if last_comparison is not None and last_comparison.is_valid:
@@ -125,7 +131,8 @@ class Trust:
         # Secrets may come from the call's arguments, so their comparison lasts only for this call.
         has_secrets = any(advisory.kind is Kind.SECRET for advisory in recorded)
         call = self._find_call(encoded_key) if has_secrets else None
-        warnings = [advisories.caveat(changed) for changed in advisories.changed(recorded, call)]
+        changed = advisories.find_changed(recorded, call)
+        warnings = [advisories.warning_for(advisory) for advisory in changed]
         self._keys.caveats.add(*warnings)
         self._comparisons.put(recorded, _Comparison(ref(call) if call else None))
 
@@ -140,7 +147,7 @@ class Trust:
         comparison = self._comparisons.get(trace.advisories)
         return comparison is not None and comparison.is_permanent
 
-    def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
+    def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return the names of the changed or uncheckable inputs that make a cached result a miss.
 
         This may read files.
@@ -173,7 +180,7 @@ class Trust:
         if call is None:
             return False
 
-        find_objections = partial(self.objections, call, data, trace)
+        find_objections = partial(self.find_objections, call, data, trace)
         if any(recorded.kind in ON_DISK for recorded in trace.inputs):
             objections = yield FileWork(find_objections)  # so that it does not block an event loop
         else:

@@ -55,6 +55,7 @@ class InputAllowlist:
     """
 
     def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
+        """Collect the variable names, strings and path segments that a call refers to."""
         self._input_checker = scheme.input_checker_for(call)
         self._inputs = inputs
         self._names = collect_call_strings(scheme.settings.function, call, ())

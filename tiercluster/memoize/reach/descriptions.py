@@ -101,7 +101,7 @@ class VariableDescription(Description):
         self.scope = scope
         self._is_strict = is_strict
         self._large_packages = large_packages
-        self._credentials = secrets.of_environment()
+        self._credentials = secrets.credential_variables()
 
         # Strings need a closer look if they may be paths inside the project's directory.
         self._primitive_types = PRIMITIVES - {str} if checkout else PRIMITIVES
@@ -200,7 +200,7 @@ class VariableDescription(Description):
         self.paths.append(slashed(text))  # it was probably built from ``__file__``
         return f"\0in the checkout{relative_path}"
 
-    def _digest_of_leaves(self, leaves: list[Any], kinds: set[type]) -> bytes:
+    def _hash_primitives(self, leaves: list[Any], kinds: set[type]) -> bytes:
         """Hash many primitive values at once, making any paths in the project relative."""
         if self._checkout and str in kinds:
             # Hot path: a column can have millions of strings, so search them in C.
@@ -209,7 +209,7 @@ class VariableDescription(Description):
                 leaves = [
                     self._make_relative(leaf) if type(leaf) is str else leaf for leaf in leaves
                 ]
-        return super()._digest_of_leaves(leaves, kinds)
+        return super()._hash_primitives(leaves, kinds)
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         """Return whether rows can be hashed in bulk, which requires that they hold no such path."""
