@@ -971,12 +971,21 @@ class Api:
         """
         return self.or_recompute(self.lookup(encoded_key, fetch))
 
-    def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
-        """Cache a value that was computed after a miss, and return whether the key now has one.
+    def fill(
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        metadata: Metadata,
+        *,
+        is_retry: bool = False,
+    ) -> Procedure[bool]:
+        """Cache a value that was computed after a miss. Return False if no value was stored.
 
-        A value that another caller has stored meanwhile is kept. Overwriting it would be a change,
-        which has to wait for the disk, and invalidates the whole ledger of a disk that has failed.
-        Only an entry that reads as a miss is replaced, such as one with an invalidated tag.
+        Another caller may have stored a value meanwhile. Ours replaces it, because ours may be from
+        after a delete that the other caller's computation has missed. But a usable *persistent*
+        value is kept: replacing it has to wait for the disk, and invalidates the whole ledger of a
+        disk that has failed. A retry keeps any usable value, which may be newer than its first try.
 
         Unlike a failed `put`, a failed fill leaves no old value to invalidate.
         """
@@ -993,7 +1002,8 @@ class Api:
         read.is_transfer = isinstance(data, Large)
         yield read
         old_entry = read.found(0)
-        if old_entry is not None and (yield from self._is_hit(read)):
+        is_protected = old_entry is not None and (is_retry or old_entry.is_persistent)
+        if is_protected and (yield from self._is_hit(read)):
             return True
 
         def commit(entry: bytes) -> Procedure[int]:

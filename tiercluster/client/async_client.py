@@ -288,7 +288,7 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If another caller stores a value during the computation, the cache keeps that value.
+        If another caller stores a persistent value during the computation, the cache keeps it.
 
         ``default`` may also be a coroutine function. A background thread renews the lock, even
         while the event loop is blocked. See `Client.get_or_set`.

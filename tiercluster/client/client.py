@@ -531,7 +531,7 @@ class Client(Handle[Connection]):
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If another caller stores a value during the computation, the cache keeps that value.
+        If another caller stores a persistent value during the computation, the cache keeps it.
 
         Args:
             key: The cache key.

@@ -116,8 +116,8 @@ def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
     """Return a key's value, and compute and store the value if it is missing.
 
-    Unlike in `get_or_set`, a value that another client stores during the computation is returned
-    in place of the computed one.
+    Unlike in `get_or_set`, a value that another client stores during the computation is always
+    kept, and is returned instead.
     """
     encoded_key = api.space.encode_key(key)
     tags = checked_tags(tags)

@@ -1,4 +1,4 @@
-"""A value that was computed after a miss replaces only an entry that reads as a miss."""
+"""A value that was computed after a miss never replaces a usable persistent one."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import pytest
 from tests.harness.memory_node import Memory
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.operations.operations import FillOp, GetOp, Operation
+from tiercluster.values.serialization import NO_METADATA
 
 KEY = b"\0k"
 
@@ -29,20 +30,38 @@ BEFORE = {
 
 
 @pytest.mark.parametrize("before", BEFORE)
-def test_the_second_of_two_racing_callers_leaves_the_entry_alone(
+def test_the_second_of_two_racing_callers_leaves_a_persistent_entry_alone(
     memory: Memory, before: str
 ) -> None:
     BEFORE[before](memory)
     entries = []
 
     def lose_the_race() -> str:
-        assert memory.run(get_or_set(memory.api, "k", "first", None, None)) == "first"
+        first = get_or_set(memory.api, "k", "first", None, None, persist=True)
+        assert memory.run(first) == "first"
         entries.append(memory.entries[KEY])
         return "second"
 
     assert memory.run(get_or_set(memory.api, "k", lose_the_race, None, None)) == "second"
     assert memory.run(memory.api.get("k", None)) == "first"
     assert entries == [memory.entries[KEY]]
+
+
+def test_a_later_result_replaces_one_that_is_not_persistent(memory: Memory) -> None:
+    """The earlier caller may have read its source before a change, and missed the key's delete."""
+
+    def compute() -> str:
+        memory.run(get_or_set(memory.api, "k", "outdated", None, None))
+        return "current"
+
+    memory.run(get_or_set(memory.api, "k", compute, None, None))
+    assert memory.run(memory.api.get("k", None)) == "current"
+
+
+def test_a_retry_keeps_any_usable_value(memory: Memory) -> None:
+    memory.run(memory.api.set("k", "newer", None))
+    memory.run(memory.api.fill("k", "retried", None, NO_METADATA, is_retry=True))
+    assert memory.run(memory.api.get("k", None)) == "newer"
 
 
 def test_a_value_that_was_invalidated_during_the_computation_is_replaced(memory: Memory) -> None:

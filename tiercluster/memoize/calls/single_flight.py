@@ -290,6 +290,7 @@ class ValueLoader:
         self._ttl_s = api.ttl_of(ttl)
         self._tags = tags
         self._given = Metadata(is_optional=True, persist=persist)
+        self._has_tried_to_store = False
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)
@@ -310,13 +311,18 @@ class ValueLoader:
             return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began
         metadata = prepared[0]._replace(cost_s=cost_s)
-        store = partial(self.api.fill, self._key, value, self._ttl_s, metadata)
+        store = partial(self._store, value, metadata)
         storing = turn.retrying(self.api, store, cost_s)
         is_stored = yield from self.api.best_effort(storing, fallback=False)
         return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
 
     def can_prepare(self) -> Procedure[bool]:
         return (yield from Turn().read_tokens(self.api, [self._tags], self._given)) is not None
+
+    def _store(self, value: Any, metadata: Metadata) -> Procedure[bool]:
+        is_retry = self._has_tried_to_store
+        self._has_tried_to_store = True
+        return self.api.fill(self._key, value, self._ttl_s, metadata, is_retry=is_retry)
 
 
 def load_missing(
