@@ -54,9 +54,9 @@ DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
+SLOW = "slow: "  # begins the reason of a tier that was taken out for being slow
 # The reasons of a DRAINING tier that waits for other copies only while they are being made, and of
 # one that no longer does.
-SLOW = "slow: "  # begins the reason of a tier that was taken out for being slow
 FORCED = "drain forced"
 GIVEN_UP = "drain forced; no other node takes what is left"
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier

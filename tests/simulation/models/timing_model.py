@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tiercluster.node.cold.timing import (
+    BRIEF,
     PERIOD_S,
     SAMPLE_S,
-    TEST_LIMIT_S,
     TEST_READS,
     TEST_WRITES,
 )
@@ -73,7 +73,7 @@ class TimingModel:
     """Reports how long the disk keeps real work waiting, and carries out speed tests.
 
     It draws no random numbers, so a world whose disks are never suspected takes the same course as
-    it would without this model.
+    it would without this model. These disks allow no bursts, so every speed test is a brief one.
     """
 
     def __init__(
@@ -217,6 +217,6 @@ class TimingModel:
             failure = failure or self._cold.no_room(self._disk.used_bytes + 1)
             if failure is not None:
                 return failure
-            if loop.now - began > TEST_LIMIT_S:
+            if loop.now - began > BRIEF.limit_s:
                 break
         return self._timing(loop.now - began, before)

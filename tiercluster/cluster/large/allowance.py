@@ -14,8 +14,8 @@ MAX_SAVED_S: Final = 1.0
 class Allowance:
     """The time that a transfer has left. It begins with one timeout, and each MiB earns another.
 
-    A value of any size therefore gets through if it moves at 1 MiB per timeout or faster. Neither a
-    trickle of bytes nor a node's requests to wait can keep the transfer going.
+    A value of any size therefore gets through if it keeps moving at 1 MiB per timeout or faster.
+    Neither a trickle of bytes nor a node's requests to wait can keep the transfer going.
     """
 
     def __init__(self, timeout_s: float) -> None:

@@ -342,8 +342,9 @@ class Transfer:
         if not self._is_overdue:
             return
         text = (
-            f"a large value has moved by less than 1 MiB per timeout ({self._access.timeout:g} s), "
-            "because a disk or the network is slow. To wait longer, increase the timeout"
+            "a large value has stalled, or moved by less than 1 MiB per timeout "
+            f"({self._access.timeout:g} s), because a disk or the network is busy or slow. To wait "
+            'longer, increase the timeout, or do not use on_error="miss"'
         )
         raise DiskTooSlow(text) if self._may_be_entry else Stalled(text)
 

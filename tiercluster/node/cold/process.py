@@ -64,7 +64,7 @@ from .disk import Operations
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers
 from .space import SpaceGauge
-from .timing import DelayReporter, run_speed_test
+from .timing import BRIEF, SUSTAINED, DelayReporter, Effort, run_speed_test
 
 CHECK_S = 0.5  # between two checks of the directory
 NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
@@ -214,8 +214,8 @@ class ColdWorker:
                 self._finish(request_id, self._gone or self._store.probe_in_use(), started)
             case ColdProbe(request_id, _, commits):
                 self._probe(request_id, range(*commits), started)
-            case ColdSpeedTest(request_id):
-                self._start_speed_test(request_id, started)
+            case ColdSpeedTest(request_id, is_sustained):
+                self._start_speed_test(request_id, SUSTAINED if is_sustained else BRIEF, started)
             case ColdOpen():
                 self._open(command, started)
             case ColdClose():
@@ -269,7 +269,7 @@ class ColdWorker:
         self._ledger_work = self._ledger_thread.submit(answer, self._part_workers().faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
-    def _start_speed_test(self, request_id: int, started: float) -> None:
+    def _start_speed_test(self, request_id: int, effort: Effort, started: float) -> None:
         """Run a speed test on a thread of its own, so that no other command waits for it."""
         if failure := self._gone or self._store.check_open():
             self._finish(request_id, failure, started)
@@ -277,7 +277,7 @@ class ColdWorker:
 
         def answer(faults: Faults) -> ColdAnswer:
             try:
-                writing, reading = run_speed_test(self._directory, faults)
+                writing, reading = run_speed_test(self._directory, faults, effort)
             except OSError as error:
                 return ColdFailed(request_id, from_oserror(error), monotonic() - started)
             return ColdSpeedTested(request_id, writing, reading)

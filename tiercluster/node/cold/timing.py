@@ -11,6 +11,8 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import cache
+from typing import NamedTuple
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
@@ -30,7 +32,17 @@ PERIOD_S = 1.0  # covered by one report
 KiB = 2**10
 TEST_WRITES = (128 * KiB, 384 * KiB, 512 * KiB)
 TEST_READS = (256 * KiB,) * 4
-TEST_LIMIT_S = 1.0  # after this, the writing or the reading skips its remaining steps
+
+
+class Effort(NamedTuple):
+    """How often a speed test repeats its writing and its reading, and for how long at most."""
+
+    rounds: int
+    limit_s: float
+
+
+BRIEF = Effort(rounds=1, limit_s=1.0)
+SUSTAINED = Effort(rounds=32, limit_s=2.0)
 
 
 class DelayReporter:
@@ -76,8 +88,12 @@ class DelayReporter:
         return waited_s
 
 
-def run_speed_test(directory: str, faults: Faults) -> tuple[DiskTiming, DiskTiming]:
+def run_speed_test(
+    directory: str, faults: Faults, effort: Effort = BRIEF
+) -> tuple[DiskTiming, DiskTiming]:
     """Write and sync 1 MiB, as for a large value, and read it back.
+
+    Further rounds use the same 1 MiB of the file, so that the test never needs more space.
 
     Returns:
         The timing of the writing, and that of the reading.
@@ -85,21 +101,22 @@ def run_speed_test(directory: str, faults: Faults) -> tuple[DiskTiming, DiskTimi
     Raises:
         OSError: The disk has failed, or is full.
     """
-    noise = memoryview(os.urandom(max(TEST_WRITES)))  # which no file system can compress
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
-        writing = _time_steps(directory, _write_in_steps(file.fileno(), noise, faults))
-        reading = _time_steps(directory, _read_in_steps(file.fileno(), faults))
+        writes = _write_in_steps(file.fileno(), effort.rounds, faults)
+        writing = _time_steps(directory, writes, effort.limit_s)
+        reads = _read_in_steps(file.fileno(), effort.rounds, faults)
+        reading = _time_steps(directory, reads, effort.limit_s)
     return writing, reading
 
 
-def _time_steps(directory: str, steps: Iterator[int]) -> DiskTiming:
-    """Carry out steps of I/O, each of which yields its bytes, until TEST_LIMIT_S is over."""
+def _time_steps(directory: str, steps: Iterator[int], limit_s: float) -> DiskTiming:
+    """Carry out steps of I/O, each of which yields its bytes. Skip those after the time limit."""
     before = disk_traffic(directory)
     began = monotonic()
     moved_bytes = 0
     for step_bytes in steps:
         moved_bytes += step_bytes
-        if monotonic() - began > TEST_LIMIT_S:
+        if monotonic() - began > limit_s:
             break
 
     took_s = monotonic() - began
@@ -108,22 +125,30 @@ def _time_steps(directory: str, steps: Iterator[int]) -> DiskTiming:
     return DiskTiming(took_s, traffic.operations, max(traffic.moved_bytes, moved_bytes))
 
 
-def _write_in_steps(fd: int, noise: memoryview, faults: Faults) -> Iterator[int]:
-    offset = 0
-    for size_bytes in TEST_WRITES:
-        faults.before_io(writes=True)
-        write_all(fd, noise[:size_bytes], offset)
-        write_back(fd, offset, size_bytes)
-        offset += size_bytes
-        yield size_bytes
-    sync_file(fd)
+def _write_in_steps(fd: int, rounds: int, faults: Faults) -> Iterator[int]:
+    for _ in range(rounds):
+        offset = 0
+        for size_bytes in TEST_WRITES:
+            faults.before_io(writes=True)
+            write_all(fd, _noise()[:size_bytes], offset)
+            write_back(fd, offset, size_bytes)
+            offset += size_bytes
+            yield size_bytes
+        sync_file(fd)
 
 
-def _read_in_steps(fd: int, faults: Faults) -> Iterator[int]:
-    drop_cached(fd)
+def _read_in_steps(fd: int, rounds: int, faults: Faults) -> Iterator[int]:
     stop_readahead(fd)
-    offset = 0
-    for size_bytes in TEST_READS:
-        faults.before_io(writes=False)
-        yield len(os.pread(fd, size_bytes, offset))
-        offset += size_bytes
+    for _ in range(rounds):
+        drop_cached(fd)
+        offset = 0
+        for size_bytes in TEST_READS:
+            faults.before_io(writes=False)
+            yield len(os.pread(fd, size_bytes, offset))
+            offset += size_bytes
+
+
+@cache
+def _noise() -> memoryview:
+    """Return bytes that no file system can compress."""
+    return memoryview(os.urandom(max(TEST_WRITES)))

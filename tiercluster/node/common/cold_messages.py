@@ -97,7 +97,14 @@ class ColdProbe(_Numbered):
 
 @dataclass(frozen=True, slots=True)
 class ColdSpeedTest(_Numbered):
-    """Write, sync and read back 1 MiB in an open store; answered by ColdSpeedTested."""
+    """Write, sync and read back 1 MiB in an open store; answered by ColdSpeedTested.
+
+    Attributes:
+        is_sustained: Repeat the writing and the reading many times. A throttled volume that has
+            been idle allows a short burst at full speed, and so would pass a brief test.
+    """
+
+    is_sustained: bool = False
 
 
 @dataclass(frozen=True, slots=True)

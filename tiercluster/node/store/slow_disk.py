@@ -46,6 +46,7 @@ MIN_SLOW_TESTS = 2  # because a single stall can make one test take as long as i
 SLOWER_THAN_PEERS = 5.0  # times their median
 MIN_PEERS = 2  # with a single peer, nobody can tell which of the two is unusual
 MAX_PEERS = 4
+PEER_TIMEOUT_S = 2.0  # no caller waits for their answers, so busy peers get plenty of time
 
 # A disk may stay slow for days, so the pause between two tests grows with their number.
 MIN_PAUSE_S = 1.0
@@ -281,7 +282,16 @@ class SlowDisk(Job):
     def _start_test(self, now: float) -> None:
         self._is_testing = True
         self._is_peer_waiting = False
-        self._queue.transfer(ColdSpeedTest(request_id=0), self._test_ended, now, TRANSFER_S)
+
+        # A disk that was taken out has rested, and must show that it stays fast.
+        me = self._view.me
+        is_out_as_slow = me is not None and me.tier(Tier.COLD).is_slow
+        test = ColdSpeedTest(request_id=0, is_sustained=is_out_as_slow)
+        self._queue.transfer(test, self._test_ended, now, TRANSFER_S)
+
+        # Our test may queue behind a long backlog, so the peers run theirs meanwhile.
+        if self._investigation is not None:
+            self._ask_peers(self._investigation, now)
 
     def _test_ended(self, outcome: ColdResult, now: float) -> None:
         self._is_testing = False
@@ -313,7 +323,15 @@ class SlowDisk(Job):
         investigation.forget_peers_except(asked)
         for node in asked:
             record_reply = partial(investigation.record_reply, node)
-            self._peers.send(node, Kind.PEER_SLOWNESS, SlownessQuery(), b"", record_reply, now)
+            self._peers.send(
+                node,
+                Kind.PEER_SLOWNESS,
+                SlownessQuery(),
+                b"",
+                record_reply,
+                now,
+                min_timeout_s=PEER_TIMEOUT_S,
+            )
 
 
 def _is_far_slower(ours: Slowness, theirs: Slowness) -> bool:

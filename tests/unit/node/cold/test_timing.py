@@ -15,6 +15,7 @@ from tiercluster.node.cold import timing
 from tiercluster.node.cold.disk import Operations
 from tiercluster.node.cold.timing import DelayReporter, run_speed_test
 from tiercluster.node.common.cold_messages import ColdDelayed
+from tiercluster.node.failover.disk_speed import MAX_SLOWNESS, slowness_of
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 from tiercluster.platforms.disks import DiskTraffic
 
@@ -103,6 +104,20 @@ def test_a_speed_test_of_a_crawling_disk_ends_early(
     writing, reading = run_speed_test(str(tmp_path), disk.faults)
     assert (writing.waited_s, writing.moved_bytes) == (4.0, timing.TEST_WRITES[0])
     assert (reading.waited_s, reading.moved_bytes) == (4.0, timing.TEST_WRITES[0])
+
+
+def test_a_sustained_test_outlasts_the_burst_of_a_throttled_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first 5 MiB take no time, and each further MiB takes a fifth of a second."""
+    steps_s = [0.0] * 15 + [0.2 / 3] * 200
+
+    writing, _ = run_speed_test(str(tmp_path), VirtualDisk(monkeypatch, steps_s.copy()).faults)
+    assert slowness_of(writing) < MAX_SLOWNESS
+
+    disk = VirtualDisk(monkeypatch, steps_s.copy())
+    writing, _ = run_speed_test(str(tmp_path), disk.faults, timing.SUSTAINED)
+    assert slowness_of(writing) > MAX_SLOWNESS
 
 
 def test_a_speed_test_of_a_full_disk_fails_and_leaves_no_file(tmp_path: Path) -> None:

@@ -46,6 +46,7 @@ class Node:
         self.slowness: Slowness | Failure = LIMPING
         self.peers_slowness: Slowness | None = FAST
         self.tests = 0
+        self.sustained_tests = 0
         self._answers: list[Callable[[], None]] = []
 
         members = tuple(Member(f"n{number}", f"a:{number}") for number in range(1, nodes + 1))
@@ -91,6 +92,7 @@ class Node:
 
     def transfer(self, order: ColdSpeedTest, finish: Finish, now: float, patience_s: float) -> None:
         self.tests += 1
+        self.sustained_tests += order.is_sustained
         self._answers.append(lambda: finish(self._outcome_of_test(), self.now))
 
     def _outcome_of_test(self) -> ColdResult:
@@ -108,6 +110,7 @@ class Node:
         body: bytes,
         finish: Callable[[Reply | None, float], None],
         now: float,
+        min_timeout_s: float,
     ) -> None:
         reply = None
         if self.peers_slowness is not None:
@@ -267,6 +270,17 @@ def test_a_slow_disk_stays_out_until_a_test_passes() -> None:
     node.slowness = FAST
     node.run(3.0)
     assert not node.disk.must_stay_out
+
+
+def test_only_a_disk_that_is_out_gets_sustained_tests() -> None:
+    node = Node()
+    node.run(10.0, LARGE_READS_AT_4_PERCENT)
+    brief_tests = node.tests
+    assert node.sustained_tests == 0
+
+    node.take_out()
+    node.run(10.0)
+    assert node.sustained_tests == node.tests - brief_tests > 0
 
 
 def test_a_restarted_node_keeps_its_slow_disk_out_until_a_test_passes() -> None:
