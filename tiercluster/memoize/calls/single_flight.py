@@ -310,6 +310,7 @@ class ValueLoader:
         self._ttl_s = api.ttl_of(ttl)
         self._tags = tags
         self._base_metadata = Metadata(is_optional=True, persist=persist)
+        self._has_tried_to_store = False
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)
@@ -335,7 +336,7 @@ class ValueLoader:
 
         cost_s = monotonic() - started_at
         metadata = metadata._replace(cost_s=cost_s)
-        store_once = partial(self.api.fill, self._key, value, self._ttl_s, metadata)
+        store_once = partial(self._store, value, metadata)
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
         is_stored = yield from self.api.best_effort(store, fallback=False)
         return Outcome(value, Status.STORED if is_stored else Status.NOT_STORED)
@@ -349,6 +350,11 @@ class ValueLoader:
             self.api, [self._tags], self._base_metadata
         )
         return None if metadata is None else metadata[0]
+
+    def _store(self, value: Any, metadata: Metadata) -> Procedure[bool]:
+        is_retry = self._has_tried_to_store
+        self._has_tried_to_store = True
+        return self.api.fill(self._key, value, self._ttl_s, metadata, is_retry=is_retry)
 
 
 def load_missing(
