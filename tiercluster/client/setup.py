@@ -46,7 +46,7 @@ from tiercluster.operations.options import (
 from tiercluster.operations.steps import Procedure, Resume
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, SerializerName, ValueCodec
-from tiercluster.values.signed import HmacKey, secret_of
+from tiercluster.values.signed import HmacKey, find_secret
 
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
 from .sharing import Share, is_in_streamlit
@@ -134,7 +134,7 @@ class Handle(StandsFor, Generic[C]):
             disk_cache=on_disk,
             persist=persist,
         )
-        secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
+        secret = find_secret(hmac_key, os.environ, hmac_key_in(given))
         values = options.values
         if (directory := self._store.directory) is not None:
             secret = secret or LocalSecret(directory)

@@ -22,7 +22,7 @@ from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 
 from .settings import Location, client_for_bytes
@@ -139,7 +139,7 @@ class TierclusterCache(BaseCache):
         return fields if kind == "dict" else _CLASSES[kind](**fields)
 
     def _generations(self, stored: Any) -> list[Generation]:
-        found = exactly(list, self._decode(stored))
+        found = require_type(list, self._decode(stored))
         if not all(type(item) in _GENERATIONS for item in found):
             raise TypeError("it is not a list of generations")
         return found

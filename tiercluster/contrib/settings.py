@@ -15,7 +15,7 @@ from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.operations.options import arguments_of_url
-from tiercluster.values.signed import secret_of
+from tiercluster.values.signed import find_secret
 
 from .signing import SignedCodec
 
@@ -96,7 +96,7 @@ def client_arguments(
     secret = arguments.pop("hmac_key", None)
     is_safe = arguments["serializer"] in SAFE_SERIALIZERS
     if secret is None:
-        secret = secret_of(None, os.environ, of_line)
+        secret = find_secret(None, os.environ, of_line)
         if secret is None and directory is not None and (unpickles or not is_safe):
             secret = framework_keys or _usable_secret(directory)
     if secret is not None:

@@ -32,7 +32,7 @@ from tiercluster.values.serialization import (
     ValueCodec,
     as_entry,
 )
-from tiercluster.values.signed import VARIABLE, Secret, checked_secrets, secret_of
+from tiercluster.values.signed import VARIABLE, Secret, checked_secrets, find_secret
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32
@@ -147,7 +147,7 @@ class _InheritedSecret(Secret):
 
 
 def _inherited_keys() -> tuple[bytes, ...]:
-    secret = secret_of(None, os.environ, hmac_key_in(credentials_in(os.environ)))
+    secret = find_secret(None, os.environ, hmac_key_in(credentials_in(os.environ)))
     return secret.keys() if secret else ()
 
 

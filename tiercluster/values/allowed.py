@@ -36,7 +36,7 @@ def are_leaves(items: Iterable[Any]) -> bool:
     return LEAVES.issuperset(map(type, items))
 
 
-def exactly(kind: type, component: Any) -> Any:
+def require_type(kind: type, component: Any) -> Any:
     """Return the decoded component, raising ValueError unless its type is exactly ``kind``.
 
     A hostile writer may have put a range of 2**60 numbers where a list is expected.
@@ -59,7 +59,7 @@ def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
     """
     if type(text) is str and len(text) <= max_chars:
         return text
-    start = exactly(str, text)[:30]
+    start = require_type(str, text)[:30]
     raise ValueError(f"{start!r}... has more than {max_chars} characters; store it as a string")
 
 
@@ -86,7 +86,7 @@ _EXTRA = "__pydantic_extra__"
 _PRIVATE = "__pydantic_private__"
 
 
-def are_texts(items: Iterable[Any]) -> bool:
+def are_strings(items: Iterable[Any]) -> bool:
     return _TEXT.issuperset(map(type, items))
 
 
@@ -113,7 +113,7 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
 
     def check(states: States) -> None:
         for name in filterfalse(known.__contains__, chain.from_iterable(states)):
-            if exactly(str, name).startswith("_") or name in defined:
+            if require_type(str, name).startswith("_") or name in defined:
                 raise _not_allowed(kind, name)
         if is_model:
             _check_models(kind, states)
@@ -123,17 +123,17 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
 
 def _check_models(kind: Any, states: States) -> None:
     """Validate pydantic's internal state, whose extra and private items act as attributes."""
-    given = [exactly(set, values[_FIELDS_SET]) for values in states if _FIELDS_SET in values]
-    if not are_texts(chain.from_iterable(given)):
+    given = [require_type(set, values[_FIELDS_SET]) for values in states if _FIELDS_SET in values]
+    if not are_strings(chain.from_iterable(given)):
         raise _not_allowed(kind, _FIELDS_SET)
     for values in states:
         if (extra := values.get(_EXTRA)) is not None:
-            for name in exactly(dict, extra):
-                if is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
+            for name in require_type(dict, extra):
+                if is_special(require_type(str, name)) or kind.model_config.get("extra") != "allow":
                     raise _not_allowed(kind, name)
         if (private := values.get(_PRIVATE)) is not None:
-            for name in exactly(dict, private):
-                if exactly(str, name) not in kind.__private_attributes__:
+            for name in require_type(dict, private):
+                if require_type(str, name) not in kind.__private_attributes__:
                     raise _not_allowed(kind, name)
 
 
@@ -167,13 +167,13 @@ def _assigned_names(kind: type) -> Iterator[str]:
     """
     for base in kind.__mro__:
         if not module_of(base).startswith("pydantic."):
-            for code in chain.from_iterable(map(code_of, vars(base).values())):
+            for code in chain.from_iterable(map(code_objects_of, vars(base).values())):
                 steps = dis.get_instructions(code)
                 yield from (step.argval for step in steps if step.opname == "STORE_ATTR")
                 yield from (constant for constant in code.co_consts if type(constant) is str)
 
 
-def code_of(definition: Any) -> Iterator[CodeType]:
+def code_objects_of(definition: Any) -> Iterator[CodeType]:
     """Yield the code objects of a method, looking inside decorators and properties."""
     left = [definition]
     seen = set()

@@ -28,7 +28,7 @@ _IMMUTABLE_TYPE = 1 << 8
 _HEAP_TYPE = 1 << 9
 _BASE_TYPE = 1 << 10
 _POINTER_BYTES = struct.calcsize("P")
-_LABEL = "__tiercluster_class__"  # see `set_label`
+_LABEL = "__tiercluster_class__"  # see `set_script_origin`
 _labeled_here = WeakValueDictionary[int, type]()  # by id
 
 
@@ -46,10 +46,10 @@ class Scope(NamedTuple):
 
     Attributes:
         script: The function's globals; empty unless a script defines the function.
-        of_call: The copied classes that this call has come across, and the `named_classes` that
-            its key covers, by name.
-        of_function: The latest copied classes that any call of the function has come across. These
-            are needed because the function's globals are read only once.
+        call_classes: The copied classes that this call has come across, and the `named_classes`
+            that its key covers, by name.
+        function_classes: The latest copied classes that any call of the function has come across.
+            These are needed because the function's globals are read only once.
         began_at: The Unix time at which the call began.
         modules_before: How many modules were loaded at that time.
         stored_classes: The application's and libraries' classes that the CBOR codec has stored by
@@ -58,38 +58,38 @@ class Scope(NamedTuple):
     """
 
     script: Mapping[str, Any]
-    of_call: dict[str, type]
-    of_function: dict[str, type]
+    call_classes: dict[str, type]
+    function_classes: dict[str, type]
     began_at: float
     modules_before: int
     stored_classes: set[type]
     jars: dict[int, Any]
 
     @classmethod
-    def of_new_call(cls, script: Mapping[str, Any], of_function: dict[str, type]) -> Scope:
-        return cls(script, {}, of_function, time.time(), len(sys.modules), set(), {})
+    def of_new_call(cls, script: Mapping[str, Any], function_classes: dict[str, type]) -> Scope:
+        return cls(script, {}, function_classes, time.time(), len(sys.modules), set(), {})
 
 
 current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
 
 
-def set_label(kind: type, script: str | None) -> None:
+def set_script_origin(kind: type, script: str | None) -> None:
     """Record a script class's name and origin in an attribute, which survives pickling by value."""
     type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script))
     _labeled_here[id(kind)] = kind
 
 
-def note_copy(kind: type) -> tuple[str, str | None] | None:
+def register_if_copied(kind: type) -> tuple[str, str | None] | None:
     """Let the running cached call find this class by name, if it arrived pickled by value.
 
     Returns:
-        The name and script that `set_label` has recorded; None if the class is not such a copy.
+        The name and script that `set_script_origin` has recorded; None for any other class.
     """
     label: tuple[str, str | None] | None = vars(kind).get(_LABEL)
     if label is None or id(kind) in _labeled_here:
         return None
     if (scope := current_scope.get()) is not None:
-        scope.of_call[label[0]] = scope.of_function[label[0]] = kind
+        scope.call_classes[label[0]] = scope.function_classes[label[0]] = kind
     return label
 
 
@@ -118,7 +118,7 @@ def named_classes(kinds: Iterable[type]) -> dict[str, type]:
 def name_of(kind: type) -> str:
     """Return the class's name as ``module:class``; TypeError if `class_named` cannot find it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
-    if label := note_copy(kind):
+    if label := register_if_copied(kind):
         return label[0]
     while class_named(name) is not kind and class_named(f"{name}+") is not None:
         name += "+"
@@ -138,11 +138,11 @@ def class_named(name: str) -> type | None:
     module, _, path = name.partition(":")
     names = path.split(".")
     scope = current_scope.get()
-    if scope is not None and module != SCRIPT and name in scope.of_call:
-        return scope.of_call[name]
+    if scope is not None and module != SCRIPT and name in scope.call_classes:
+        return scope.call_classes[name]
     if scope is not None and module == SCRIPT:
         own = _class_within(scope.script.get(names[0]), names[1:])
-        for kind in (own, scope.of_call.get(name), scope.of_function.get(name)):
+        for kind in (own, scope.call_classes.get(name), scope.function_classes.get(name)):
             if kind is not None:
                 return kind
     return _class_within(sys.modules.get(module), names)

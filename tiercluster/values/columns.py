@@ -17,7 +17,7 @@ from itertools import accumulate, chain, pairwise, repeat
 from operator import itemgetter, setitem
 from typing import Any, Final, NamedTuple
 
-from .allowed import are_leaves, are_texts, checked_text, exactly
+from .allowed import are_leaves, are_strings, checked_text, require_type
 from .headroom import require_memory
 from .long_cbor import LongString, Major
 from .pieces import Deferred
@@ -59,7 +59,7 @@ def _split_rows(rows: Sequence[Any]) -> list[list[Any]] | None:
 
 
 def _checked(columns: Sequence[Any]) -> Sequence[list[Any]]:
-    if len({len(exactly(list, column)) for column in columns}) != 1:
+    if len({len(require_type(list, column)) for column in columns}) != 1:
         raise ValueError("columns have different lengths")
     return columns
 
@@ -68,7 +68,7 @@ def _split_dicts(rows: list[Any]) -> list[Any] | None:
     labels = list(rows[0])
     require_memory(2 * POINTER_BYTES * len(labels) * len(rows))
     keys = list(chain.from_iterable(rows))
-    is_alike = 0 < len(labels) * len(rows) == len(keys) and are_texts(keys)
+    is_alike = 0 < len(labels) * len(rows) == len(keys) and are_strings(keys)
     if not (is_alike and _are_labels(labels) and keys == labels * len(rows)):
         return None
     del keys  # as long as the cells
@@ -77,7 +77,7 @@ def _split_dicts(rows: list[Any]) -> list[Any] | None:
 
 
 def _join_dicts(kind: type, labels: Any, *columns: Any) -> list[Any]:
-    if not _are_labels(exactly(list, labels)) or len(labels) != len(columns):
+    if not _are_labels(require_type(list, labels)) or len(labels) != len(columns):
         raise ValueError("the keys of some dicts do not fit their columns")
     rows = list(map(dict.copy, repeat(dict.fromkeys(labels), len(_checked(columns)[0]))))
     for label, column in zip(labels, columns, strict=True):
@@ -86,7 +86,7 @@ def _join_dicts(kind: type, labels: Any, *columns: Any) -> list[Any]:
 
 
 def _are_labels(keys: list[Any]) -> bool:
-    return are_texts(keys) and max(map(len, keys)) <= MAX_LABEL_CHARS
+    return are_strings(keys) and max(map(len, keys)) <= MAX_LABEL_CHARS
 
 
 def _split_groups(groups: list[Any]) -> list[Any] | None:
@@ -98,13 +98,13 @@ def _split_groups(groups: list[Any]) -> list[Any] | None:
         return None
     require_memory(2 * POINTER_BYTES * sum(sizes))
     cells = list(chain.from_iterable(groups))
-    is_flat = are_leaves(cells) if type(groups[0]) is list else are_texts(cells)
+    is_flat = are_leaves(cells) if type(groups[0]) is list else are_strings(cells)
     return [bytes(sizes), cells] if is_flat else None
 
 
 def _join_groups(kind: type, sizes: Any, cells: Any) -> Iterable[Any]:
-    ends = list(accumulate(exactly(bytes, sizes), initial=0))
-    if ends[-1] != len(exactly(list, cells)) or (kind is set and not are_texts(cells)):
+    ends = list(accumulate(require_type(bytes, sizes), initial=0))
+    if ends[-1] != len(require_type(list, cells)) or (kind is set and not are_strings(cells)):
         raise ValueError("some lists or sets do not fit their cells")
     groups = [cells[start:end] for start, end in pairwise(ends)]
     return groups if kind is list else map(set, groups)
@@ -147,9 +147,9 @@ def _packed_in_pieces(numbers: list[Any]) -> tuple[str, LongString] | None:
 
 def unpacked_numbers(code: Any, data: Any) -> list[Any]:
     """Reverse `packed_numbers`, raising ValueError for an unknown format or truncated data."""
-    if exactly(str, code) not in chain.from_iterable(_FORMATS.values()):
+    if require_type(str, code) not in chain.from_iterable(_FORMATS.values()):
         raise ValueError("some numbers have an unknown format")
-    count, rest = divmod(len(exactly(bytes, data)), struct.calcsize(f"<{code}"))
+    count, rest = divmod(len(require_type(bytes, data)), struct.calcsize(f"<{code}"))
     if rest:
         raise ValueError("some numbers are cut off")
     return list(struct.unpack(f"<{count}{code}", data))
@@ -181,7 +181,7 @@ def _joined_in_pieces(texts: list[str]) -> LongString | None:
 
 def split_texts(joined: Any) -> list[str]:
     """Reverse `joined_texts`; ValueError for anything but a string."""
-    return str.split(exactly(str, joined), "\0")
+    return str.split(require_type(str, joined), "\0")
 
 
 COLUMNS: Final[dict[type, Columns]] = {
@@ -190,10 +190,12 @@ COLUMNS: Final[dict[type, Columns]] = {
     **dict.fromkeys((list, set), Columns(_split_groups, _join_groups)),
     date: Columns(
         lambda days: [list(map(date.toordinal, days))],
-        lambda kind, days: map(date.fromordinal, exactly(list, days)),
+        lambda kind, days: map(date.fromordinal, require_type(list, days)),
     ),
     datetime: Columns(
         _split_times,
-        lambda kind, texts: map(datetime.fromisoformat, map(checked_text, exactly(list, texts))),
+        lambda kind, texts: map(
+            datetime.fromisoformat, map(checked_text, require_type(list, texts))
+        ),
     ),
 }

@@ -47,7 +47,7 @@ from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
-from .allowed import checked_keys, checked_text, exactly
+from .allowed import checked_keys, checked_text, require_type
 from .keys import Key, encode_key
 from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .long_cbor import MAX_WHOLE_BYTES, ConsumingReader
@@ -221,8 +221,8 @@ def _negative_big_int(item: Any) -> int:
 
 
 def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
-    first, second = exactly(list, item)
-    return exactly(kind, first), exactly(kind, second)
+    first, second = require_type(list, item)
+    return require_type(kind, first), require_type(kind, second)
 
 
 class _Tags(dict[int, Any]):
@@ -253,8 +253,8 @@ _DECODERS = _Tags().plus(
         3: _negative_big_int,
         shapes.NAMED: shapes.read_named,
         30: lambda item: Fraction(*_pair_of(int, item)),
-        37: lambda item: UUID(bytes=exactly(bytes, item)),
-        258: lambda item: set(checked_keys(exactly(list, item))),
+        37: lambda item: UUID(bytes=require_type(bytes, item)),
+        258: lambda item: set(checked_keys(require_type(list, item))),
         1004: date.fromisoformat,  # takes only a string of at most ten characters
         43000: lambda item: complex(*_pair_of(float, item)),
     }

@@ -50,11 +50,11 @@ from .allowed import (
     MODEL,
     URL,
     are_leaves,
-    are_texts,
+    are_strings,
     attribute_check,
     checked_keys,
     checked_text,
-    exactly,
+    require_type,
 )
 from .classes import (
     MAX_CLASSES,
@@ -200,8 +200,8 @@ def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
 
 
 def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
-    kind = _stored_class(exactly(str, name))
-    count = len(exactly(bytes, padding)) // ROW_BYTES
+    kind = _stored_class(require_type(str, name))
+    count = len(require_type(bytes, padding)) // ROW_BYTES
     items = list(islice(_columns(kind).join(kind, *columns), count + 1))
     if len(items) != count:
         raise ValueError("columns do not have the length that their list has")
@@ -218,7 +218,9 @@ def _columns(kind: type) -> Columns:
     shape = _shape(kind)
     return shape.columns or Columns(
         lambda items: [list(map(tuple, map(shape.components, items)))],
-        lambda kind, rows: (shape.make(kind, *exactly(tuple, row)) for row in exactly(list, rows)),
+        lambda kind, rows: (
+            shape.make(kind, *require_type(tuple, row)) for row in require_type(list, rows)
+        ),
     )
 
 
@@ -300,7 +302,7 @@ def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
         raise TypeError(
             f"JSON cannot represent {kind.__qualname__}; convert it, or use serializer='cbor'"
         )
-    if kind is dict and not are_texts(value):
+    if kind is dict and not are_strings(value):
         raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
     children = value.values() if kind is dict else value
     for item in children:
@@ -334,14 +336,14 @@ def _ordered_components(mapping: OrderedDict[Any, Any]) -> list[Any]:
     """Return an OrderedDict's keys and values, then the ``_metadata`` of a PyTorch state dict."""
     if vars(mapping).keys() != {"_metadata"}:
         return _item_components(mapping)
-    return [*_item_components(dict(mapping)), exactly(OrderedDict, vars(mapping)["_metadata"])]
+    return [*_item_components(dict(mapping)), require_type(OrderedDict, vars(mapping)["_metadata"])]
 
 
 def _of_ordered(kind: type, *components: Any) -> Any:
     if not len(components) % 2:
         return kind(_paired(components))
     made = kind(_paired(components[:-1]))
-    made._metadata = exactly(OrderedDict, components[-1])
+    made._metadata = require_type(OrderedDict, components[-1])
     return made
 
 
@@ -447,7 +449,7 @@ def _clock_components(item: datetime | time) -> list[Any]:
 
 def _of_clock(kind: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
     found = kind.fromisoformat(checked_text(text))
-    return found.replace(tzinfo=zone, fold=exactly(int, fold))
+    return found.replace(tzinfo=zone, fold=require_type(int, fold))
 
 
 def has_true_key(zone: ZoneInfo) -> bool:
@@ -491,7 +493,8 @@ _SHAPES: dict[type, Shape] = {
     range: _as_arguments(lambda item: [item.start, item.stop, item.step], (int, int, int)),
     timezone: _as_arguments(lambda zone: zone.__getinitargs__(), (timedelta,), (timedelta, str)),
     cbor2.CBORTag: Shape(  # by name, so that no reader interprets it
-        lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
+        lambda tag: [tag.tag, tag.value],
+        lambda kind, tag, value: kind(require_type(int, tag), value),
     ),
     ZoneInfo: Shape(_zone_components, lambda kind, name: kind(_zone_name(name))),
     Decimal: _as_text(MAX_TEXT_CHARS, str),  # exact_text would refuse NaN, which equals nothing
@@ -593,7 +596,7 @@ def checked_shape(
 
     return Shape(
         lambda item: checked(type(item), encode(item)),
-        lambda kind, *found: exactly(kind, decode(*checked(kind, found))),
+        lambda kind, *found: require_type(kind, decode(*checked(kind, found))),
         key,
     )
 
@@ -615,7 +618,7 @@ def library_shape(kind: type) -> Shape:
     return _shapes_in(_library_of(kind))[kind]
 
 
-def for_pickle(item: Any) -> Any:
+def reduce_for_pickle(item: Any) -> Any:
     """Return our own pickle reduction for a library's object, or NotImplemented for the usual.
 
     Raise `WouldBeLost` if pickling is known to lose some of the object's state.
@@ -754,7 +757,7 @@ def _of_flags(kind: Any, bits: Any) -> Any:
             f"this process has made {MAX_FLAG_VALUES} combinations of {kind.__qualname__}; make it "
             "an IntFlag, or store its value"
         )
-    made = exactly(kind, Enum.__new__(kind, bits))  # without its metaclass
+    made = require_type(kind, Enum.__new__(kind, bits))  # without its metaclass
     if is_integer:
         kept.pop(bits, None)
     return made
@@ -777,7 +780,7 @@ def _of_enum(kind: type[Enum], *components: Any) -> Enum:
 
 
 def _of_named_tuple(kind: Any, names: Any, *components: Any) -> Any:
-    if exactly(str, names) != " ".join(kind._fields) or len(components) != len(kind._fields):
+    if require_type(str, names) != " ".join(kind._fields) or len(components) != len(kind._fields):
         raise _changed(kind)
     return tuple.__new__(kind, components)
 
@@ -800,7 +803,7 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
     def make(kind: type, *components: Any) -> Any:
-        if not are_texts(given := components[::2]):
+        if not are_strings(given := components[::2]):
             raise ValueError("the name of an attribute is not a string")
         values = dict(zip(given, components[1::2], strict=False))
         is_same = (
@@ -814,7 +817,7 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         return with_attributes(kind, values)
 
     def checked(states: list[Any]) -> list[Any]:
-        if set(map(type, states)) != {dict} or not are_texts(chain.from_iterable(states)):
+        if set(map(type, states)) != {dict} or not are_strings(chain.from_iterable(states)):
             raise ValueError("the name of an attribute is not a string")
         check(states)
         return states
@@ -823,8 +826,8 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         return [listed, checked(attributes_of_each(kind, items))]
 
     def join(kind: type, written: Any, states: Any) -> list[Any]:
-        if set(exactly(str, written).split()) != words:
+        if set(require_type(str, written).split()) != words:
             raise _changed(kind)
-        return each_with_attributes(kind, checked(exactly(list, states)))
+        return each_with_attributes(kind, checked(require_type(list, states)))
 
     return Shape(components, make, columns=Columns(split, join))

@@ -76,7 +76,7 @@ class Secret:
         raise SerializationError("a secret cannot be pickled")
 
 
-def secret_of(
+def find_secret(
     hmac_key: HmacKey | None, environment: Mapping[str, str], of_line: bytes = b""
 ) -> Secret | None:
     """Return a client's signing secret from the first source that has one, or None.
@@ -127,7 +127,7 @@ def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
     return sections.join([buffer] for buffer in (signature, *signed, *pickled.arrays))
 
 
-def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
+def verify(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
     """Verify a signed pickle, and return it unloaded. Its arrays are views of writable ``data``.
 
     Raises:
@@ -159,7 +159,7 @@ def _moved_out(section: memoryview) -> bytes:
     return copy
 
 
-def signed_anew(
+def replace_signature(
     data: Sliceable, origin: tuple[Iterable[bytes], Binding] | None, key: bytes, binding: Binding
 ) -> bytes:
     """Re-sign a stored pickle, and return the bytes that must replace the start of ``data``.

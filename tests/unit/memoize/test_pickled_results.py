@@ -241,7 +241,7 @@ def test_each_byte_of_a_pickle_and_its_arrays_is_signed(monkeypatch: Patch) -> N
     for at in range(len(data)):
         for changed in (data[:at], data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]):
             try:
-                accepted.append(signed.verified(changed, secret, BINDING))
+                accepted.append(signed.verify(changed, secret, BINDING))
             except SerializationError:
                 continue
     assert accepted  # with another byte in the padding
@@ -252,7 +252,7 @@ def test_a_mapped_file_that_changes_after_the_check_does_not_change_the_pickle()
     secret = signed.Secret((SECRET.encode(),))
     pickled = signed.Pickled(b"stream", [b"array"])
     mapped = bytearray(b"".join(signed.sign(pickled, secret, BINDING)))
-    found = signed.verified(mapped, secret, BINDING)
+    found = signed.verify(mapped, secret, BINDING)
     mapped[:] = bytes(len(mapped))
     assert found == (b"stream", [bytes(5)])
 

@@ -52,7 +52,7 @@ from tiercluster.node.access.security import (
     rights_in,
     with_rights,
 )
-from tiercluster.values.signed import checked_secrets, secret_of
+from tiercluster.values.signed import checked_secrets, find_secret
 
 START = "start"
 SWITCH = "switch"
@@ -272,7 +272,7 @@ def _token(out: Path, client: str, has_hmac_key: bool) -> str:
 
 
 def _hmac_key(out: Path) -> bytes:
-    if (secret := secret_of(None, os.environ)) is not None:
+    if (secret := find_secret(None, os.environ)) is not None:
         return secret.keys()[0]
     try:
         return checked_secrets(read_or_create(out / HMAC_KEY), "its content")[0]
@@ -322,7 +322,7 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
                 "the secret for pickles stays; if a token has leaked, rotate all credentials"
             )
         return
-    if secret_of(None, os.environ) is not None:
+    if find_secret(None, os.environ) is not None:
         print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new tokens keep the old secret")
     if file.exists():
         file.unlink()

@@ -318,7 +318,9 @@ class Import:
         trace = signed_trace(keys[0], entry.key, entry.trace[:-SIGNATURE_BYTES])
         new = signed.Binding(arrival.encoded_key, trace)
         try:
-            arrival.head = signed.signed_anew(self._archive.value_of(entry), origin, keys[0], new)
+            arrival.head = signed.replace_signature(
+                self._archive.value_of(entry), origin, keys[0], new
+            )
             arrival.entry = replace(entry, trace=trace)
         except SerializationError:
             self._refuse(arrival, Fate.UNTRUSTED, OTHER_SECRET)
@@ -457,10 +459,10 @@ def _is_foreign(api: Api, encoded_key: bytes, stored: variants.StoredVariant) ->
     binding = signed.Binding(encoded_key, metadata.trace)
     try:
         if flags == SIGNED:
-            signed.verified(data, secret, binding)
+            signed.verify(data, secret, binding)
         elif flags == MANIFEST and (manifest := read_manifest(data)).flags == SIGNED:
             download = api.store.download(stored.read, encoded_key, manifest)
-            signed.verified((yield from download.whole(is_writable=True)), secret, binding)
+            signed.verify((yield from download.whole(is_writable=True)), secret, binding)
     except (SerializationError, PartGone, MemoryError):
         return True
     return False

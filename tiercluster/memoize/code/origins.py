@@ -26,8 +26,8 @@ from tiercluster.values.classes import (
     module_of,
     name_of,
     native_base,
-    note_copy,
-    set_label,
+    register_if_copied,
+    set_script_origin,
 )
 
 from .projects import Home, home_at, is_project
@@ -379,7 +379,7 @@ def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
         return [_importable_name(kind, may_be_replaced)]
 
     # A worker process gets a pickled copy of a script's class, which carries the original's names.
-    original_names = note_copy(kind)
+    original_names = register_if_copied(kind)
     if original_names:
         return list(original_names)
 
@@ -441,4 +441,4 @@ def label_script_class(kind: type) -> None:
     """
     if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
-            set_label(kind, _script_file_name())
+            set_script_origin(kind, _script_file_name())

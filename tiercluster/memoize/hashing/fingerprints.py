@@ -59,8 +59,8 @@ from tiercluster.values.classes import (
     attributes,
     class_named,
     module_of,
-    note_copy,
     package_of,
+    register_if_copied,
 )
 from tiercluster.values.digests import remembered
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
@@ -727,7 +727,7 @@ class Description:
         for name, weak_reference in constant.definitions:
             definition = weak_reference()
             if isinstance(definition, type):
-                note_copy(definition)  # the result may contain instances of this class
+                register_if_copied(definition)  # the result may contain instances of this class
             labels.append(self._add_definition(definition, name))
         return ["declared", constant.digest, labels]
 
@@ -1202,7 +1202,7 @@ class Description:
         # The pickled copy of a class in a worker process has lost its ``__qualname__``.
         name = Symbol(SymbolKind.CLASS, f"{module_of(kind)}.{kind.__name__}")
         if is_user_code(kind):
-            note_copy(kind)  # the result may contain instances of this class
+            register_if_copied(kind)  # the result may contain instances of this class
             return [self._add_definition(kind, name)]
         if _is_generated_for_user(kind):
             return [self._add_definition(kind, name)]

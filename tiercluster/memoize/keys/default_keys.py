@@ -120,7 +120,7 @@ class DefaultKeys:
         # A stored result refers to its classes by name. The function's own classes take precedence.
         for reach in reversed(call.reaches):
             if reach.definitions.classes and (scope := current_scope.get()) is not None:
-                scope.of_call.update(reach.classes_by_name)
+                scope.call_classes.update(reach.classes_by_name)
 
         call.check_s = cpu_time() - started_at
         call.checked_at = monotonic()

@@ -40,7 +40,7 @@ from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_standard, reducer_of
 from tiercluster.memoize.reach.descriptions import UnguardedDescription
 from tiercluster.values import shapes
-from tiercluster.values.allowed import code_of
+from tiercluster.values.allowed import code_objects_of
 from tiercluster.values.classes import (
     MAX_CLASSES,
     SCRIPT,
@@ -301,7 +301,7 @@ class _GuardedPickler(_Pickler):
             return _of_parts, (kind, *shape.components(item))
 
         # Some arrays and tables need a special reduction, and some cannot be pickled faithfully.
-        reduction = shapes.for_pickle(item)
+        reduction = shapes.reduce_for_pickle(item)
         if reduction is not NotImplemented:
             return reduction
         if id(item) in self._library_state and shapes.library_name(kind):
@@ -582,7 +582,7 @@ def _any_function_assigns(namespaces: Iterable[Mapping[str, Any]], attribute: st
     """Return whether a function in one of these classes or modules assigns such an attribute."""
     for namespace in namespaces:
         for member in list(namespace.values()):
-            for code in code_of(member):
+            for code in code_objects_of(member):
                 # The first test is much quicker than the analysis.
                 if attribute in code.co_names and attribute in analyze(code).assigned:
                     return True

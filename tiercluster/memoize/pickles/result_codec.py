@@ -226,7 +226,7 @@ class ResultCodec(ValueCodec):
             # The signature covers the key, and the list of the result's inputs if there is one.
             stored = data if isinstance(data, _Traced) else _Traced(data, trace=b"")
             binding = Binding(encoded_key, stored.trace)
-            pickled = signed.verified(stored.data, self._require_secret(), binding)
+            pickled = signed.verify(stored.data, self._require_secret(), binding)
             return _unpickle(pickled)
         except SerializationError as error:
             self._failures.put(encoded_key, str(error))  # to explain the miss that follows

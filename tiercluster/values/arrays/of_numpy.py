@@ -21,7 +21,7 @@ from typing import Any, Final
 import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.classes import WouldBeLost
 from tiercluster.values.columns import Columns
 from tiercluster.values.digests import MIN_REMEMBERED_BYTES, digest, remembered
@@ -131,7 +131,7 @@ def read_npy(section: Any, aligned: Any = ()) -> Any:
 
     ``aligned`` has the ``align`` flag of each struct in the dtype, which .npy does not store.
     """
-    length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
+    length = _HEADER_LENGTH.get(bytes(require_type(memoryview, section)[: len(_ASCII)]))
     if length is None:
         raise ValueError("an array is not in the .npy format")
     start = len(_ASCII) + length.size
@@ -286,7 +286,7 @@ def _dtype(text: str) -> Any:
 
 def _own_dtype(text: str, aligned: Any) -> Any:
     """Parse a dtype, and copy it if it has fields: a user could rename those of the cached one."""
-    return _rebuilt(_dtype(text), iter(exactly(tuple, aligned)))
+    return _rebuilt(_dtype(text), iter(require_type(tuple, aligned)))
 
 
 def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
@@ -294,7 +294,7 @@ def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
         return numpy.dtype((_rebuilt(dtype.base, aligned), dtype.shape))
     if dtype.names is None:
         return dtype
-    is_aligned = exactly(bool, next(aligned, False))
+    is_aligned = require_type(bool, next(aligned, False))
     fields = [(*dtype.fields[name], None) for name in dtype.names]
     layout = {
         "names": dtype.names,
@@ -369,10 +369,10 @@ def _stored_components(array: Any) -> list[Any]:
 
 def _of_inline(descr: str, data: Any, *sizes: Any) -> Any:
     dtype = _dtype(descr)
-    if dtype.kind not in "biufc" or not 0 < len(exactly(bytes, data)) <= MAX_INLINE_BYTES:
+    if dtype.kind not in "biufc" or not 0 < len(require_type(bytes, data)) <= MAX_INLINE_BYTES:
         raise ValueError("an inline array is not a small array of numbers")
     for size in sizes:
-        exactly(int, size)
+        require_type(int, size)
     array = numpy.ndarray(sizes, dtype, bytearray(data))
     if array.shape != sizes or array.nbytes != len(data):
         raise ValueError("an inline array does not have the size that its shape says")
@@ -385,9 +385,9 @@ def _of_array(kind: type, *components: Any) -> Any:
     if len(components) < 3:
         return read_npy(*components)
     shape, is_fortran, items = components
-    array = numpy.fromiter(exactly(list, items), object, len(items))
-    sizes = [exactly(int, size) for size in exactly(tuple, shape)]
-    return array.reshape(sizes, order=_order(exactly(bool, is_fortran)))
+    array = numpy.fromiter(require_type(list, items), object, len(items))
+    sizes = [require_type(int, size) for size in require_type(tuple, shape)]
+    return array.reshape(sizes, order=_order(require_type(bool, is_fortran)))
 
 
 def _stacked(arrays: list[Any]) -> list[Any] | None:
@@ -405,7 +405,7 @@ def _stacked(arrays: list[Any]) -> list[Any] | None:
 
 
 def _unstacked(kind: type, section: Any) -> Iterator[Any]:
-    return (exactly(kind, row) for row in read_npy(section))
+    return (require_type(kind, row) for row in read_npy(section))
 
 
 def _pickled(array: Any) -> Any:
@@ -423,12 +423,12 @@ def _scalar_components(scalar: Any) -> list[Any]:
 
 
 def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
-    dtype = _own_dtype(exactly(str, descr), aligned)
-    if len(exactly(bytes, data)) != dtype.itemsize:
+    dtype = _own_dtype(require_type(str, descr), aligned)
+    if len(require_type(bytes, data)) != dtype.itemsize:
         raise ValueError("a scalar does not have the size of its dtype")
     if dtype.kind in "iu" and dtype == kind:  # ``longlong`` is described as ``int64`` is
         dtype = numpy.dtype(kind)
-    return exactly(kind, _checked(numpy.frombuffer(bytearray(data), dtype))[0])
+    return require_type(kind, _checked(numpy.frombuffer(bytearray(data), dtype))[0])
 
 
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
@@ -442,8 +442,10 @@ SHAPES: Final[dict[type, Shape]] = {
     ),
     **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
     # These bypass arrays, which would drop trailing NUL characters.
-    numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),
+    numpy.str_: Shape(
+        lambda text: ["".join(text)], lambda kind, text: kind(require_type(str, text))
+    ),
     numpy.bytes_: Shape(
-        lambda data: [bytes(memoryview(data))], lambda kind, data: kind(exactly(bytes, data))
+        lambda data: [bytes(memoryview(data))], lambda kind, data: kind(require_type(bytes, data))
     ),
 }

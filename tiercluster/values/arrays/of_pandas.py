@@ -22,7 +22,7 @@ from pandas import arrays
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
-from tiercluster.values.allowed import checked_keys, checked_text, exactly
+from tiercluster.values.allowed import checked_keys, checked_text, require_type
 from tiercluster.values.classes import (
     WouldBeLost,
     calendar_of,
@@ -176,7 +176,7 @@ def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
     else:
         places = map(numpy.arange, starts, starts[1:])
         frame = _from_blocks([*zip(map(_by_column, blocks), places, strict=True)], index, columns)
-    return _with_notes(frame, *exactly(tuple, notes))
+    return _with_notes(frame, *require_type(tuple, notes))
 
 
 def _block(run: Any) -> Any:
@@ -218,7 +218,7 @@ def _series_components(series: Any) -> list[Any]:
 def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
     series = kind(_column(values), dtype=values.dtype, name=_name(name), copy=False)
     series.index = _axis(rows)
-    return _with_notes(series, *exactly(tuple, notes))
+    return _with_notes(series, *require_type(tuple, notes))
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
@@ -252,8 +252,8 @@ def _is_own(item: Any, attribute: str) -> bool:
 
 
 def _with_notes(item: Any, attrs: Any, allows_duplicates: Any) -> Any:
-    item.attrs = exactly(dict, attrs)
-    if not exactly(bool, allows_duplicates):
+    item.attrs = require_type(dict, attrs)
+    if not require_type(bool, allows_duplicates):
         _check_unique(item.axes)
         item.flags.allows_duplicate_labels = False
     return item
@@ -269,7 +269,7 @@ def _column(values: Any) -> Any:
 
 
 def _vector(values: Any, kinds: str) -> Any:
-    if exactly(numpy.ndarray, values).ndim != 1 or values.dtype.kind not in kinds:
+    if require_type(numpy.ndarray, values).ndim != 1 or values.dtype.kind not in kinds:
         raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
     return values
 
@@ -303,7 +303,7 @@ def _axis(component: Any) -> Any:
     if type(component) is not tuple:
         return _index(component)
     labels, name = component
-    return pandas.RangeIndex(exactly(range, labels), name=_name(name))
+    return pandas.RangeIndex(require_type(range, labels), name=_name(name))
 
 
 def _range(index: Any) -> range:
@@ -311,8 +311,8 @@ def _range(index: Any) -> range:
 
 
 def _of_range(kind: type, component: Any, zeros: Any) -> Any:
-    index = _axis(exactly(tuple, component))
-    if len(index) != len(exactly(memoryview, zeros)):
+    index = _axis(require_type(tuple, component))
+    if len(index) != len(require_type(memoryview, zeros)):
         raise ValueError("a range has too many labels for its size")
     return index
 
@@ -379,7 +379,7 @@ def _of_index(kind: type, values: Any, name: Any) -> Any:
     index = pandas.Index(
         labels, dtype=labels.dtype, name=_name(name), copy=False, tupleize_cols=False
     )
-    return exactly(kind, index)
+    return require_type(kind, index)
 
 
 def _levels(levels: list[Any]) -> list[Any]:
@@ -458,13 +458,13 @@ def _is_sorted(codes: list[Any], depth: int) -> bool:
 
 
 def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
-    _codes(exactly(list, codes), _levels(exactly(list, levels)))
-    is_sorted = sortorder is not None and _is_sorted(codes, exactly(int, sortorder))
+    _codes(require_type(list, codes), _levels(require_type(list, levels)))
+    is_sorted = sortorder is not None and _is_sorted(codes, require_type(int, sortorder))
     return kind(
         levels,
         codes,
         sortorder=sortorder if is_sorted else None,
-        names=[*map(_name, exactly(list, names))],
+        names=[*map(_name, require_type(list, names))],
         verify_integrity=False,
     )
 
@@ -488,7 +488,7 @@ def _times_components(index: Any) -> list[Any]:
 def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
     index = _times(_vector(moments, "mM"), _zone(zone), freq)
     index.name = _name(name)
-    return exactly(kind, index)
+    return require_type(kind, index)
 
 
 def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
@@ -532,7 +532,7 @@ def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
 
 
 def _freq(component: Any) -> Any:
-    if len(exactly(str, component)) > MAX_FREQ_CHARS:
+    if len(require_type(str, component)) > MAX_FREQ_CHARS:
         raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
     if _LONG_SUFFIX.search(component):  # pandas keeps each suffix that it has parsed
         raise ValueError(f"{component} is not the name of a frequency")
@@ -577,8 +577,8 @@ def _timestamp_components(moment: Any) -> list[Any]:
 
 
 def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
-    moment = _in_zone(kind(exactly(numpy.datetime64, utc)), _zone(zone))
-    return moment if moment.fold == exactly(int, fold) else moment.replace(fold=fold)
+    moment = _in_zone(kind(require_type(numpy.datetime64, utc)), _zone(zone))
+    return moment if moment.fold == require_type(int, fold) else moment.replace(fold=fold)
 
 
 def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
@@ -596,7 +596,7 @@ def _categories(component: Any) -> Any:
 
 
 def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
-    dtype = pandas.CategoricalDtype(_categories(categories), exactly(bool, is_ordered))
+    dtype = pandas.CategoricalDtype(_categories(categories), require_type(bool, is_ordered))
     return kind.from_codes(_vector(codes, "i"), dtype=dtype)
 
 
@@ -618,13 +618,13 @@ def _has_na(array: Any) -> bool:
 def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
     if not all(issubclass(found, str | None) for found in set(map(type, _vector(texts, "O")))):
         raise ValueError("a column of text holds something else")
-    return pandas.array(texts, _text_dtype("python", exactly(bool, has_na)))
+    return pandas.array(texts, _text_dtype("python", require_type(bool, has_na)))
 
 
 def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
     if str(_arrow(column).type) not in ("string", "large_string"):
         raise ValueError("a column of text holds something else")
-    return _text_dtype("pyarrow", exactly(bool, has_na)).__from_arrow__(column)
+    return _text_dtype("pyarrow", require_type(bool, has_na)).__from_arrow__(column)
 
 
 def _arrow_component(array: Any) -> Any:
@@ -640,7 +640,7 @@ def _arrow(component: Any) -> Any:
 def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
     if not all(_index(ends).dtype.kind in "iufmM" for ends in (left, right)):
         raise ValueError("the ends of intervals are neither numbers nor times")
-    return kind.from_arrays(left, right, exactly(str, closed))
+    return kind.from_arrays(left, right, require_type(str, closed))
 
 
 def _refusing_notes(shape: Shape) -> Shape:
@@ -698,7 +698,9 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
         (arrays.DatetimeArray, arrays.TimedeltaArray),
         Shape(
             lambda array: [pandas.Index(array, copy=False)],
-            lambda kind, index: exactly(kind, _flat(index)._data),  # ``array`` may be read-only
+            lambda kind, index: require_type(
+                kind, _flat(index)._data
+            ),  # ``array`` may be read-only
         ),
     ),
     arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _of_periods),
@@ -718,15 +720,15 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     ),
     pandas.Timestamp: Shape(_timestamp_components, _of_timestamp),
     pandas.Timedelta: Shape(
-        lambda span: [span.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
+        lambda span: [span.asm8], lambda kind, span: kind(require_type(numpy.timedelta64, span))
     ),
     pandas.Period: Shape(
         lambda period: [period.ordinal, period.freqstr],
-        lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=_freq(freq)),
+        lambda kind, ordinal, freq: kind(ordinal=require_type(int, ordinal), freq=_freq(freq)),
     ),
     pandas.Interval: Shape(
         lambda interval: [interval.left, interval.right, interval.closed],
-        lambda kind, left, right, closed: kind(left, right, exactly(str, closed)),
+        lambda kind, left, right, closed: kind(left, right, require_type(str, closed)),
     ),
     type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),
     type(pandas.NaT): Shape(lambda missing: [], lambda kind: pandas.NaT),

@@ -12,7 +12,7 @@ from PIL.ImagePalette import ImagePalette
 from PIL.PngImagePlugin import iTXt
 from PIL.TiffImagePlugin import IFDRational
 
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
@@ -106,10 +106,10 @@ def _palette(mode: Any, colors: Any) -> Any:
     Before version 13, Pillow's native code follows a null pointer for such a mode. The ``palette``
     attribute reaches that code too, once something is drawn.
     """
-    if exactly(str, mode) not in _palette_modes():
+    if require_type(str, mode) not in _palette_modes():
         modes = " or ".join(_palette_modes())
         raise ValueError(f"the mode of a palette must be {modes}, not {mode!r:.20}")
-    return ImagePalette(mode, exactly(bytes, colors))
+    return ImagePalette(mode, require_type(bytes, colors))
 
 
 @cache

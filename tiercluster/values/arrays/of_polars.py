@@ -13,7 +13,7 @@ from typing import Any, Final
 import polars
 from pyarrow import compute, types
 
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.classes import check_no_added_attributes
 from tiercluster.values.digests import MIN_REMEMBERED_BYTES, remembered
 from tiercluster.values.headroom import require_memory
@@ -177,7 +177,7 @@ def _frame(table: Any, orders: bytes = b"") -> Any:
         table = table.rename_columns([str(at) for at in range(len(names))])
     try:
         frame = polars.from_arrow(table, rechunk=False)
-        if exactly(bytes, orders):
+        if require_type(bytes, orders):
             pairs = zip(frame.get_columns(), orders, strict=True)
             frame = polars.DataFrame([_with_order(column, order) for column, order in pairs])
         frame.columns = names

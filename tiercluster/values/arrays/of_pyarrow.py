@@ -13,7 +13,7 @@ import pyarrow
 import pyarrow.compute
 from pyarrow import types
 
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.digests import digest, remembered
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
@@ -56,7 +56,7 @@ def read_stream(section: Any) -> Any:
     Each column must have a chunk. Otherwise Arrow, pandas or polars would build an array from the
     type alone, and no stored bytes would limit its size.
     """
-    if padding_needed([exactly(memoryview, section)]):
+    if padding_needed([require_type(memoryview, section)]):
         raise ValueError("an Arrow stream has too many cells for its size")
     table = pyarrow.ipc.open_stream(pyarrow.BufferReader(section), options=_READ).read_all()
     if not all(column.num_chunks for column in table.columns):
@@ -387,14 +387,14 @@ def _of_column(kind: type, section: Any, name: Any = None) -> Any:
     (column,) = table.columns
     if name is None:
         return pyarrow.chunked_array(column.chunks, column.type)
-    return table.rename_columns([exactly(str, name)]).column(0)
+    return table.rename_columns([require_type(str, name)]).column(0)
 
 
 def _of_array(kind: type, section: Any, name: Any = None) -> Any:
     (array,) = _of_column(kind, section).chunks
     if name is not None:
-        array = pyarrow.RecordBatch.from_arrays([array], [exactly(str, name)]).column(0)
-    return exactly(kind, array)
+        array = pyarrow.RecordBatch.from_arrays([array], [require_type(str, name)]).column(0)
+    return require_type(kind, array)
 
 
 _ARRAYS = [

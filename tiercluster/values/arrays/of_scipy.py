@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy
 from scipy import sparse
 
-from tiercluster.values.allowed import exactly
+from tiercluster.values.allowed import require_type
 from tiercluster.values.classes import check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
@@ -70,13 +70,14 @@ def _decode(
 
 
 def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
-    _require(shape and all(exactly(int, size) >= 0 for size in shape), "shape")
+    _require(shape and all(require_type(int, size) >= 0 for size in shape), "shape")
     _require(data.dtype.kind in "biufc" and data.dtype.isnative, "dtype")
     _require(data.ndim == {"bsr": 3, "dia": 2}.get(layout, 1), "data")
     longest = max(shape)
     for index in indexes:
         _require(
-            exactly(numpy.ndarray, index).ndim == 1 and index.dtype in ("i4", "i8"), "index type"
+            require_type(numpy.ndarray, index).ndim == 1 and index.dtype in ("i4", "i8"),
+            "index type",
         )
         _require(longest <= numpy.iinfo(index.dtype).max, "index type")
     match layout:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy
 import torch
 
-from tiercluster.values.allowed import checked_text, exactly
+from tiercluster.values.allowed import checked_text, require_type
 from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
@@ -145,7 +145,7 @@ def _decode(kind: type, dtype: Any, shape: Any, order: list[int], data: Any, *re
 def _integers(items: Any) -> list[int]:
     if len(items) > MAX_DIMENSIONS:
         raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions; reshape() it")
-    return [exactly(int, item) for item in items]
+    return [require_type(int, item) for item in items]
 
 
 _COMPONENTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)

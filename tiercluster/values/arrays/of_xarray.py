@@ -15,12 +15,12 @@ from xarray import DataArray, Dataset, IndexVariable, Variable
 from xarray.core.indexing import PandasIndexingAdapter
 from xarray.indexes import PandasIndex, PandasMultiIndex
 
-from tiercluster.values.allowed import are_texts, check_dtype_names, checked_keys, exactly
+from tiercluster.values.allowed import are_strings, check_dtype_names, checked_keys, require_type
 from tiercluster.values.shapes import Shape, checked_shape
 
 
 def _names(names: Any) -> Any:
-    if not are_texts(names):
+    if not are_strings(names):
         raise ValueError("names of dimensions and variables must be strings; rename() them")
     return names
 
@@ -35,7 +35,7 @@ def _dtype_component(dtype: Any) -> Any:
 
 
 def _dtype(component: Any, index: Any) -> Any:
-    return index.dtype if component is None else exactly(numpy.ndarray, component).dtype
+    return index.dtype if component is None else require_type(numpy.ndarray, component).dtype
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
@@ -56,12 +56,12 @@ def _check_dtypes(attrs: Any, encoding: Any) -> None:
 
 
 def _with_notes(item: Any, notes: Any) -> Any:
-    attrs, encoding, dtype = exactly(tuple, notes)
-    item.attrs = exactly(dict, attrs)
-    item.encoding = exactly(dict, encoding)
+    attrs, encoding, dtype = require_type(tuple, notes)
+    item.attrs = require_type(dict, attrs)
+    item.encoding = require_type(dict, encoding)
     _check_dtypes(attrs, encoding)
     if dtype is not None:
-        item.encoding["dtype"] = exactly(numpy.ndarray, dtype).dtype
+        item.encoding["dtype"] = require_type(numpy.ndarray, dtype).dtype
     return item
 
 
@@ -109,7 +109,7 @@ def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
     if not isinstance(labels, pandas.Index):
         raise ValueError(f"expected an index, found {type(labels).__name__}")
     _names([dim, *labels.names])
-    levels = zip(getattr(labels, "levels", [labels]), exactly(list, dtypes), strict=True)
+    levels = zip(getattr(labels, "levels", [labels]), require_type(list, dtypes), strict=True)
     by_name = {level.name: _dtype(component, level) for level, component in levels}
     if type(labels) is pandas.MultiIndex:
         return PandasMultiIndex(labels, dim, by_name)
@@ -140,7 +140,7 @@ def _of_contents(
     variables = dict(_names(held))
     indexes = {}
     for component in components:
-        index = _index(*exactly(tuple, component))
+        index = _index(*require_type(tuple, component))
         for name, variable in index.create_variables().items():
             variables[name] = _with_notes(variable, variables.get(name))
             indexes[name] = index
