@@ -126,7 +126,7 @@ def run_job(name: str, address: str, fault: Callable[[], object], serves_again: 
         results += map(timed, range(HEALTHY_CALLS, CALLS))
         faulty.result()
         if serves_again:
-            wait_until(lambda: not api_of(cache).gate.is_shut, "the outage is over")
+            wait_until(lambda: not api_of(cache).circuit_breaker.is_open, "the outage is over")
             runs = len(inside_s)
             assert list(map(function, range(HEALTHY_CALLS))) == results[:HEALTHY_CALLS]
             assert len(inside_s) == runs

@@ -121,7 +121,7 @@ def test_a_client_shows_where_its_files_are_but_is_hashed_as_before(place: Path)
         cache.set("k", 1)
         [own] = place.iterdir()
         assert repr(str(own)) in repr(cache)
-    assert EmbeddedStore.of(place).stands_for() == str(place)
+    assert EmbeddedStore.of(place).identity_for_keys() == str(place)
 
 
 def test_status_counts_what_is_stored(place: Path) -> None:

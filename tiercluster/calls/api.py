@@ -51,7 +51,7 @@ from tiercluster.operations.steps import (
     with_deadline,
     with_one_timeout,
 )
-from tiercluster.values.keys import Key, Space, spare_id
+from tiercluster.values.keys import Key, Space, fallback_tag_id
 from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.sections import Buffer
@@ -82,8 +82,8 @@ from tiercluster.values.serialization import (
     with_cost,
 )
 
-from .gate import FAILURES, Gate
-from .holds import Holds
+from .circuit_breaker import OUTAGE_ERRORS, CircuitBreaker
+from .locks import LockRegistry
 from .results import Item
 from .unconfirmed import Unconfirmed
 
@@ -161,18 +161,20 @@ class Api:
         options: Options,
         space: Space,
         swallowed: Swallowed,
-        holds: Holds | None = None,
+        holds: LockRegistry | None = None,
     ) -> None:
         self.options = options
         self.space = space
         self.values = options.values
         self.swallowed = swallowed
-        self.holds = Holds() if holds is None else holds
+        self.locks = LockRegistry() if holds is None else holds
         self.store = options.store
         self.unconfirmed = swallowed.unconfirmed
-        self.gate = swallowed.gate
+        self.circuit_breaker = swallowed.circuit_breaker
         self.tags = Tags(space, self.unconfirmed)
-        self._plain_flags = self.mark(0, NO_METADATA)  # precomputed for plain small values
+        self._plain_flags = self.add_storage_flags(
+            0, NO_METADATA
+        )  # precomputed for plain small values
 
     @property
     def is_closed(self) -> bool:
@@ -212,7 +214,7 @@ class Api:
         chosen = self.options.persist if persist is None else checked_persist(persist)
         return self.store.persists(cost_s, is_large=is_large) if chosen is None else chosen
 
-    def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
+    def add_storage_flags(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
         """Return ``flags`` plus the bits that tell the store how much the value matters.
 
         These bits encode how long the value took to compute, and whether it must survive a crash.
@@ -221,7 +223,7 @@ class Api:
         persists = self.persists(metadata.persist, metadata.cost_s, is_large)
         return flags | PERSISTENT if persists else flags
 
-    def metadata(
+    def add_tag_tokens(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA
     ) -> Procedure[Metadata | None]:
         """Return ``given`` plus the current token of each tag; None if none can be stored.
@@ -229,9 +231,9 @@ class Api:
         A token is a random value that invalidating its tag removes. An entry is valid only while
         the tokens stored with it are current.
         """
-        return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
+        return self.tags.add_tokens(tags, given, self.persists(given.persist, given.cost_s))
 
-    def entry(
+    def build_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_bulk: bool = False
     ) -> tuple[bytes | Large, int]:
         """Combine an encoded value with its metadata, and return the bytes and flags to store.
@@ -246,7 +248,7 @@ class Api:
             flags = data.flags
             data = joined(data.buffers)
         data, flags = seal(data, flags, metadata)
-        return data, self.mark(flags, metadata, isinstance(data, Large))
+        return data, self.add_storage_flags(flags, metadata, isinstance(data, Large))
 
     def _is_better_entry(self, value: Large, metadata: Metadata, is_bulk: bool) -> bool:
         persists = self.persists(metadata.persist, metadata.cost_s)
@@ -256,7 +258,7 @@ class Api:
             or _compresses_well(view_of(value.buffers[0]), value.flags)
         )
 
-    def prepare(
+    def prepare_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata
     ) -> Procedure[tuple[bytes | Large, int]]:
         """Combine an encoded value with its metadata, and return the bytes and flags to store.
@@ -264,7 +266,7 @@ class Api:
         If the value must survive a crash, this first makes the validity tokens of its tags durable
         too. Losing a token would invalidate the value.
         """
-        data, flags = self.entry(data, flags, metadata)
+        data, flags = self.build_entry(data, flags, metadata)
         yield from self.persist_tokens(flags, metadata)
         return data, flags
 
@@ -310,7 +312,7 @@ class Api:
         plain = {
             at: Envelope(NO_METADATA, datas[at], read.flags[at]) for at in datas.keys() - sealed
         }
-        return plain | (yield from self.tags.valid(sealed, until))
+        return plain | (yield from self.tags.filter_valid(sealed, until))
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
         """Download and decode an entry whose tags were found valid, the ``index``-th of ``read``.
@@ -328,7 +330,7 @@ class Api:
             return None
         return Just(self.values.decode(data, read.flags[index], read.keys[index]))
 
-    def end_of_call(self) -> float:
+    def new_deadline(self) -> float:
         """Return the monotonic deadline for a call of several operations that starts now."""
         return monotonic() + self.options.timeout
 
@@ -355,7 +357,7 @@ class Api:
         ``sealed`` has, by key index, the stored values with metadata that were taken out of
         ``read`` until their tags could be checked.
         """
-        valid = yield from self.tags.valid(sealed, read.until)
+        valid = yield from self.tags.filter_valid(sealed, read.until)
         return (yield from self._put_back(read, sealed, valid, tries))
 
     def _put_back(
@@ -437,7 +439,7 @@ class Api:
         read.take_over(index, again)
         return {index: metadata[0]} if metadata else {}
 
-    def head(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
+    def read_entry(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
         """Read the entry of one key, without downloading a large value.
 
         Args:
@@ -457,7 +459,7 @@ class Api:
             flags = read.flags[0]
             if data is None or flags != ENVELOPE:
                 return None if data is None else Envelope(NO_METADATA, data, flags)
-            entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
+            entry = (yield from self.tags.filter_valid({0: data}, read.until)).get(0)
             if entry is None or (yield from self._has_parts(entry, read, use)):
                 return entry
             peek = PeekOp(read.keys)  # as in `_read_again`
@@ -491,7 +493,7 @@ class Api:
     def describe(self, key: Key) -> Procedure[Description | None]:
         """Return a value's location and size, or None, without decoding or downloading it."""
         read = GetOp((self.space.encode_key(key),), meta=True)
-        entry = yield from self.head(read)
+        entry = yield from self.read_entry(read)
         if entry is None or (found := read.found(0)) is None:
             return None
         described = functools.partial(Description, found.node, _place_of(found))
@@ -540,7 +542,7 @@ class Api:
         for _ in range(READ_TRIES):
             if peek.flags[0] != ENVELOPE:
                 return peek
-            entry = (yield from self.tags.valid({0: peek.heads[0]}, peek.until)).get(0)
+            entry = (yield from self.tags.filter_valid({0: peek.heads[0]}, peek.until)).get(0)
             if entry is None:
                 break
             if (yield from self._has_parts(entry, peek, Use.NONE)):
@@ -595,8 +597,10 @@ class Api:
         value survives the failed write.
         """
         try:
-            if (metadata := (yield from self.metadata(tags, given))) is not None:
-                entries = [self.entry(*value, metadata, is_bulk=len(keys) > 1) for value in values]
+            if (metadata := (yield from self.add_tag_tokens(tags, given))) is not None:
+                entries = [
+                    self.build_entry(*value, metadata, is_bulk=len(keys) > 1) for value in values
+                ]
                 yield from self.persist_tokens(
                     max(flags & PERSISTENT for _, flags in entries), metadata
                 )
@@ -615,7 +619,7 @@ class Api:
             flags |= self._plain_flags
         else:
             try:
-                data, flags = yield from self.prepare(data, flags, metadata)
+                data, flags = yield from self.prepare_entry(data, flags, metadata)
             except TierclusterError as error:
                 self.unconfirmed.add_pending(error, (encoded_key,))
                 raise
@@ -700,7 +704,7 @@ class Api:
             flags = bytes([kind | PERSISTENT for kind in flags])
         small = cast(Sequence[bytes], datas)
         operation = StoreOp(Mode.SET, encoded_keys, small, flags, self.ttl_of(ttl))
-        yield from self.unconfirmed.invalidating(operation)
+        yield from self.unconfirmed.write_or_invalidate(operation)
         if all(operation.versions):
             return []
         return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
@@ -720,7 +724,7 @@ class Api:
         write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
         stored: dict[int, bool] = {}
         try:
-            yield from self.unconfirmed.invalidating(write)
+            yield from self.unconfirmed.write_or_invalidate(write)
             stored.update(zip(small, map(bool, write.versions), strict=True))
             for at, value in large.items():
                 stored[at] = yield from self.put_large(encoded_keys[at], value, flags[at], ttl_s)
@@ -731,7 +735,7 @@ class Api:
             raise
         return [stored[at] for at in range(len(encoded_keys))]
 
-    def store_encoded_once(
+    def store_encoded_if(
         self,
         mode: Mode,
         encoded_key: bytes,
@@ -747,7 +751,7 @@ class Api:
         ttl_s = self.ttl_of(ttl)
         expected = integer("version", expected)
         if isinstance(data, Large):
-            return self.store_large_once(mode, encoded_key, data, flags, ttl_s, expected)
+            return self.store_large_if(mode, encoded_key, data, flags, ttl_s, expected)
         if mode is Mode.ADD:
             return self.add_entry(encoded_key, ttl_s, flags, data)
         return _store_if(mode, encoded_key, ttl_s, expected, flags, data)
@@ -761,7 +765,7 @@ class Api:
         persist: bool | None = None,
     ) -> Procedure[bool]:
         if not tags:
-            return self.stored_once(Mode.ADD, key, value, ttl, persist=persist)
+            return self.store_if(Mode.ADD, key, value, ttl, persist=persist)
         return with_one_timeout(self._add_tagged(key, value, ttl, tags, persist))
 
     def _add_tagged(
@@ -769,7 +773,7 @@ class Api:
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
         data, flags = yield from self.encode_with_tags(encoded_key, value, tags, persist)
-        return bool((yield from self.store_encoded_once(Mode.ADD, encoded_key, data, flags, ttl)))
+        return bool((yield from self.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)))
 
     def encode_with_tags(
         self, encoded_key: bytes, value: Any, tags: Iterable[Key], persist: bool | None = None
@@ -780,9 +784,9 @@ class Api:
             Unavailable: The tokens cannot be stored.
         """
         data, flags = self.values.encode(value, encoded_key)
-        if (metadata := (yield from self.metadata(tags, Metadata(persist=persist)))) is None:
+        if (metadata := (yield from self.add_tag_tokens(tags, Metadata(persist=persist)))) is None:
             raise Unavailable(NO_ROOM)
-        return (yield from self.prepare(data, flags, metadata))
+        return (yield from self.prepare_entry(data, flags, metadata))
 
     def add_entry(
         self,
@@ -833,11 +837,11 @@ class Api:
         if peek.flags[0] != ENVELOPE:
             return None if peek.versions[0] else 0
         read = GetOp((encoded_key,), meta=True)
-        if (yield from self.head(read)) is not None:
+        if (yield from self.read_entry(read)) is not None:
             return None
         return found.version if (found := read.found(0)) else 0
 
-    def store_large_once(
+    def store_large_if(
         self,
         mode: Mode,
         encoded_key: bytes,
@@ -857,7 +861,7 @@ class Api:
         if mode is not Mode.CAS or value.size_bytes > bytes_of(UNCHECKED_PIECES):
             read = GetOp((encoded_key,), meta=True)
             read.is_transfer = True
-            is_there = (yield from self.head(read)) is not None
+            is_there = (yield from self.read_entry(read)) is not None
             found = read.found(0)
             if found is not None and (
                 (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
@@ -884,7 +888,7 @@ class Api:
 
         return (yield from self.store.store_large(encoded_key, value, commit))
 
-    def stored_once(
+    def store_if(
         self,
         mode: Mode,
         key: Key,
@@ -900,23 +904,25 @@ class Api:
         """
         metadata = Metadata(persist=persist)
         encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.prepare(*self.values.encode(value, encoded_key), metadata)
-        version = yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected)
+        data, flags = yield from self.prepare_entry(
+            *self.values.encode(value, encoded_key), metadata
+        )
+        version = yield from self.store_encoded_if(mode, encoded_key, data, flags, ttl, expected)
         return bool(version)
 
     def delete(self, key: Key, version: int | None) -> Procedure[bool]:
         operation = DeleteOp((self.space.encode_key(key),), _version(version))
-        yield from self.unconfirmed.invalidating(operation)
+        yield from self.unconfirmed.write_or_invalidate(operation)
         return operation.found[0]
 
     def delete_many(self, keys: Iterable[Key]) -> Procedure[int]:
         operation = DeleteOp(tuple(dict.fromkeys(self.space.encode_keys(tuple(keys)))))
-        yield from self.unconfirmed.invalidating(operation)
+        yield from self.unconfirmed.write_or_invalidate(operation)
         return sum(operation.found)
 
     def touch(self, key: Key, ttl: TTL | Default) -> Procedure[bool]:
         operation = TouchOp((self.space.encode_key(key),), self.ttl_of(ttl))
-        yield from self.unconfirmed.invalidating(operation)
+        yield from self.unconfirmed.write_or_invalidate(operation)
         return operation.found[0]
 
     def incr(
@@ -995,7 +1001,7 @@ class Api:
         """
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
-        data, flags = yield from self.prepare(data, flags, metadata)
+        data, flags = yield from self.prepare_entry(data, flags, metadata)
         write = functools.partial(_fill_entry, encoded_key, self.ttl_of(ttl), flags)
 
         # The key is usually still absent. Only an upload costs enough to check that first.
@@ -1045,7 +1051,7 @@ class Api:
         try:
             return (yield from procedure)
         except TierclusterError as error:
-            if not self.swallows(error):
+            if not self.swallow_if_allowed(error):
                 raise
             return fallback
 
@@ -1085,21 +1091,25 @@ class Api:
         try:
             return (yield from procedure)
         except TierclusterError as error:
-            self.gate.note(error)
+            self.circuit_breaker.record_error(error)
             self.swallowed.note(error, consequence, subject)
             return fallback
 
     def computes_despite(self, error: TierclusterError) -> bool:
         """Return whether to compute the value instead of raising this error; if so, record it."""
-        if not self.options.computes or isinstance(error, NEVER_A_MISS):
+        if not self.options.computes_on_error or isinstance(error, NEVER_A_MISS):
             return False
-        self.gate.note(error)
+        self.circuit_breaker.record_error(error)
         self.swallowed.note(error, "treated as a miss")
         return True
 
-    def swallows(self, error: TierclusterError) -> bool:
+    def swallow_if_allowed(self, error: TierclusterError) -> bool:
         """Return whether to treat this error as a miss instead of raising it; if so, record it."""
-        is_miss = self.options.computes if isinstance(error, NotSigned) else self.options.swallows
+        is_miss = (
+            self.options.computes_on_error
+            if isinstance(error, NotSigned)
+            else self.options.misses_on_error
+        )
         if not is_miss or isinstance(error, NEVER_A_MISS):
             return False
         self.swallowed.note(error)
@@ -1174,7 +1184,7 @@ class Tags:
         self._unconfirmed = unconfirmed
         self._prefix = space.tags().prefix
 
-    def metadata(
+    def add_tokens(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA, persist: bool = False
     ) -> Procedure[Metadata | None]:
         """Read or create the tokens of these tags. Call this before computing the value.
@@ -1191,9 +1201,9 @@ class Tags:
             ``given`` with the tokens. None if no tier can store them, or the tags keep being
             invalidated.
         """
-        return with_one_timeout(self.metadata_of_ids(tag_ids(tags), given, persist))
+        return with_one_timeout(self.add_tokens_by_id(tag_ids(tags), given, persist))
 
-    def metadata_of_ids(
+    def add_tokens_by_id(
         self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
         """Return ``given`` plus the validity token of each tag id, creating missing tokens.
@@ -1213,7 +1223,7 @@ class Tags:
                 missing, (RAW | PERSISTENT) if persist else RAW, is_fill=given.is_optional
             )
             known.update((yield from self._tokens(missing, meta=persist)))
-            ids = [tag if tag in known else spare_id(tag) for tag in ids]
+            ids = [tag if tag in known else fallback_tag_id(tag) for tag in ids]
         return None
 
     def _make(self, ids: Collection[bytes], flags: int, *, is_fill: bool) -> Procedure[None]:
@@ -1267,13 +1277,15 @@ class Tags:
 
     def invalidate(self, tag: Key) -> Procedure[int]:
         (usual,) = tag_ids((tag,))
-        keys = self.encode_keys((usual, spare_id(usual)))
-        yield from self._unconfirmed.invalidating(DeleteOp(keys))
+        keys = self.encode_keys((usual, fallback_tag_id(usual)))
+        yield from self._unconfirmed.write_or_invalidate(DeleteOp(keys))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
+    def filter_valid(
+        self, sealed: Mapping[int, bytes], until: float
+    ) -> Procedure[dict[int, Envelope]]:
         """Parse stored values with metadata, and return those that no tag has invalidated.
 
         Args:
@@ -1339,8 +1351,10 @@ class Swallowed:
         gate: The circuit breaker. It logs an outage itself, so those errors are only counted here.
     """
 
-    def __init__(self, unconfirmed: Unconfirmed | None = None, gate: Gate | None = None) -> None:
-        self.gate = gate or Gate()
+    def __init__(
+        self, unconfirmed: Unconfirmed | None = None, gate: CircuitBreaker | None = None
+    ) -> None:
+        self.circuit_breaker = gate or CircuitBreaker()
         self.unconfirmed = unconfirmed or Unconfirmed()
         self._counts: Counter[str] = Counter()
         self._last: dict[str, float] = {}  # by the subject and the error's name
@@ -1366,7 +1380,7 @@ class Swallowed:
                 return
             is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
             self._last[what] = now
-        if is_first and not (self.gate.is_shut and isinstance(error, FAILURES)):
+        if is_first and not (self.circuit_breaker.is_open and isinstance(error, OUTAGE_ERRORS)):
             start = f"{abridged(subject, MAX_TITLE_CHARS)}: {name}: " if subject else f"{name}: "
             # A function's errors need the room for their advice.
             more = "" if subject else "; further errors are only counted in client.stats()"

@@ -68,7 +68,7 @@ def open_file(
     encoded_key = api.space.encode_key(key)
     ttl_s = api.ttl_of(ttl)
     size = integer("size", parse_size(size) if isinstance(size, str) else size, 0)
-    metadata = yield from api.metadata(tags or (), Metadata(persist=persist))
+    metadata = yield from api.add_tag_tokens(tags or (), Metadata(persist=persist))
     if metadata is None:
         raise Unavailable(NO_ROOM)
     upload = api.store.upload(encoded_key, metadata)
@@ -81,7 +81,7 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     encoded_key = api.space.encode_key(key)
     read = GetOp((encoded_key,), meta=True)
     read.inline_bytes = api.store.inline_bytes
-    entry = yield from api.or_miss(api.head(read, Use.HIT), None)
+    entry = yield from api.or_miss(api.read_entry(read, Use.HIT), None)
     if entry is None:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
@@ -210,7 +210,7 @@ class Writing:
             version = yield from self._store_whole(bytes(unsent))
             yield from upload.abandon()
         else:
-            flags = self._api.mark(ENVELOPE, self._metadata, is_large=True)
+            flags = self._api.add_storage_flags(ENVELOPE, self._metadata, is_large=True)
             yield from self._api.persist_tokens(flags, self._metadata)
             yield from upload.send((unsent,))
             version = yield from upload.finish(RAW, partial(self._store, flags))
@@ -218,7 +218,7 @@ class Writing:
             raise Unavailable(NO_ROOM)
 
     def _store_whole(self, content: bytes) -> Procedure[int]:
-        data, flags = yield from self._api.prepare(content, RAW, self._metadata)
+        data, flags = yield from self._api.prepare_entry(content, RAW, self._metadata)
         commit = partial(self._store, flags)
         if isinstance(data, bytes):
             return (yield from commit(data))

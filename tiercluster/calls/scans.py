@@ -15,7 +15,7 @@ from tiercluster.values.keys import Key, decode_text
 from tiercluster.values.numbers import integer
 
 from .api import Api
-from .unconfirmed import Sweep
+from .unconfirmed import BulkDelete
 
 PAGE_KEYS = 1000
 
@@ -94,7 +94,9 @@ def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) ->
     progress with ``on_keys``.
     """
     delete = _delete_selected(api, selector, on_keys)
-    return api.store.in_time(api.end_of_call(), delete) if on_keys is ignore_keys else delete
+    return (
+        api.store.apply_deadline(api.new_deadline(), delete) if on_keys is ignore_keys else delete
+    )
 
 
 def _delete_selected(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[int]:
@@ -108,7 +110,9 @@ def _delete_selected(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[in
     try:
         yield from api.store.delete_selected(selector, note_deleted)
     except TierclusterError as error:
-        api.unconfirmed.add_pending_sweep(error, (selector, None), sweep_of(api, selector))
+        api.unconfirmed.add_pending_bulk_delete(
+            error, (selector, None), bulk_delete_of(api, selector)
+        )
         raise
     return total
 
@@ -122,7 +126,7 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
         Those of the keys that a scan found just before. The delete does not depend on that scan.
     """
     start = api.space.starting_with(group)
-    selection = Selection(start, spared=decode_text(api.space.starting_with(kept)[len(start) :]))
+    selection = Selection(start, excluded=decode_text(api.space.starting_with(kept)[len(start) :]))
 
     def delete() -> Procedure[list[str]]:
         listed = yield from all_keys(api, group)
@@ -130,12 +134,14 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
         return [api.space.text(key) for key in listed if selection.has(key)]
 
     try:
-        return (yield from with_deadline(api.end_of_call(), delete()))
+        return (yield from with_deadline(api.new_deadline(), delete()))
     except TierclusterError as error:
-        api.unconfirmed.add_pending_group(error, start, sweep_of(api, start))
+        api.unconfirmed.add_pending_group(error, start, bulk_delete_of(api, start))
         raise
 
 
-def sweep_of(api: Api, selector: bytes) -> Sweep:
+def bulk_delete_of(api: Api, selector: bytes) -> BulkDelete:
     """Describe a failed delete of the selected keys, so that it can be retried."""
-    return Sweep(partial(selects, selector), partial(api.store.delete_selected, selector, None))
+    return BulkDelete(
+        partial(selects, selector), partial(api.store.delete_selected, selector, None)
+    )

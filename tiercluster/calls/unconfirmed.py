@@ -47,7 +47,7 @@ RETRIED_KEYS = 1000  # in one request
 PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 
-class Sweep(NamedTuple):
+class BulkDelete(NamedTuple):
     """A delete by prefix or pattern that has failed, and is to be retried.
 
     Attributes:
@@ -85,9 +85,9 @@ class Unconfirmed:
         # By encoded key, or by the name of a sweep.
         self.pending: dict[Hashable, _PendingInvalidation] = {}
         self.is_closed = False
-        self._sweeps: dict[Hashable, Sweep] = {}
+        self._sweeps: dict[Hashable, BulkDelete] = {}
         # Groups are found by a dict lookup, so they count against MAX_KEYS.
-        self._groups: dict[Any, Sweep] = {}
+        self._groups: dict[Any, BulkDelete] = {}
         self._remembers = remembers
 
     def retry_soon(self) -> None:
@@ -98,7 +98,7 @@ class Unconfirmed:
 
     # --- failures -------------------------------------------------------------------------------
 
-    def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
+    def write_or_invalidate(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
         """Perform a write. If it fails, queue deletes of the old values that may have survived.
 
         The error is raised again in any case.
@@ -127,7 +127,9 @@ class Unconfirmed:
                 self._note(key, version)
         self.retry_soon()
 
-    def add_pending_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
+    def add_pending_bulk_delete(
+        self, error: TierclusterError, name: Hashable, sweep: BulkDelete
+    ) -> None:
         """Record a failed delete by prefix or pattern, to be retried. Raises as `add_pending`."""
         if not self._remembers or isinstance(error, NEVER_A_MISS):
             return
@@ -137,7 +139,7 @@ class Unconfirmed:
             self._note(name, None)
         self.retry_soon()
 
-    def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: Sweep) -> None:
+    def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: BulkDelete) -> None:
         """Record a failed delete of the keys that share a prefix ending in a ``{tag}``."""
         if not self._remembers or isinstance(error, NEVER_A_MISS):
             return
@@ -238,9 +240,9 @@ class Unconfirmed:
                 yield from self._sweep(_group_of(prefix), monotonic() + timeout)
 
         keys = [name for name in list(self.pending) if isinstance(name, bytes)]
-        yield from store.in_groups(keys, delete_keys)
+        yield from store.run_per_node(keys, delete_keys)
         if prefixes := [prefix for (prefix,) in list(self._groups)]:
-            yield from store.in_groups(prefixes, delete_groups)
+            yield from store.run_per_node(prefixes, delete_groups)
         for name in list(self._sweeps):
             with suppress(TierclusterError):
                 yield from self._sweep(name, monotonic() + timeout)

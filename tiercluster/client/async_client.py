@@ -55,11 +55,11 @@ from tiercluster.operations.steps import (
     ChannelWork,
     Compute,
     FileWork,
-    OwnTurn,
     Pause,
     Procedure,
     Resume,
     Step,
+    YieldToEventLoop,
     run_async,
 )
 from tiercluster.values.keys import Key
@@ -230,9 +230,7 @@ class AsyncClient(Handle[AsyncConnection]):
         self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, persist: bool | None = None
     ) -> bool:
         """Atomically store a value only if the key already exists. See `Client.replace`."""
-        return await self._run(
-            self._api.stored_once(Mode.REPLACE, key, value, ttl, persist=persist)
-        )
+        return await self._run(self._api.store_if(Mode.REPLACE, key, value, ttl, persist=persist))
 
     async def cas(
         self,
@@ -247,7 +245,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
         See `Client.cas`.
         """
-        return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version, persist))
+        return await self._run(self._api.store_if(Mode.CAS, key, value, ttl, version, persist))
 
     async def incr(
         self,
@@ -487,7 +485,7 @@ class AsyncClient(Handle[AsyncConnection]):
                 if not self._pending_invalidations:
                     return await self._connection.call(step, timeout)
                 return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
-            case OwnTurn():
+            case YieldToEventLoop():
                 return await take_turn()
             case Pause(seconds):
                 await asyncio.sleep(seconds)

@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from tiercluster.calls.gate import Gate
-from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S, ROUND_S, Holds
+from tiercluster.calls.circuit_breaker import CircuitBreaker
+from tiercluster.calls.locks import MAX_SLACK_S, RENEW_S, ROUND_S, LockRegistry
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
@@ -50,14 +50,14 @@ _with_hits: weakref.WeakSet[HitReporter] = weakref.WeakSet()
 class LockKeeper:
     """The thread that renews a client's locks, and releases those that a failed call left behind.
 
-    It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
+    It runs only while ``locks`` has any, on connections of its own, so that it needs neither the
     caller's event loop nor its turn among the calls.
     """
 
-    def __init__(self, store: Store, gate: Gate) -> None:
+    def __init__(self, store: Store, circuit_breaker: CircuitBreaker) -> None:
         self._store = store
-        self._gate = gate
-        self.holds = Holds(self._wake)
+        self._circuit_breaker = circuit_breaker
+        self.locks = LockRegistry(self._wake)
         self._thread = OnDemand("tiercluster-locks")
         self._alarms = SimpleQueue[None]()
         self._is_closed = False
@@ -69,12 +69,12 @@ class LockKeeper:
 
     def close(self) -> None:
         self.stop_soon()
-        if not self._gate.is_shut:
+        if not self._circuit_breaker.is_open:
             self._thread.join(LAST_ROUND_S)
 
     def release_at_exit(self) -> None:
         """Release what an interrupted call has left, or the next run would wait for it."""
-        if self.holds and not self._gate.is_shut:
+        if self.locks and not self._circuit_breaker.is_open:
             with self._store.connect_in_background() as connection:
                 self._last_round(connection)
 
@@ -88,16 +88,16 @@ class LockKeeper:
             _log.warning("locks cannot be renewed, so values may be computed twice: %s", error)
 
     def _has_work(self) -> bool:
-        return bool(self.holds) and not self._is_closed
+        return bool(self.locks) and not self._is_closed
 
     def _run(self) -> None:
         with self._store.connect_in_background() as connection:
             while self._has_work():
-                run(self.holds.tend(self._rest()), partial(_carry_out, connection))
+                run(self.locks.maintain(self._rest()), partial(_carry_out, connection))
             self._last_round(connection)
 
     def _last_round(self, connection: Connection) -> None:
-        run(self.holds.release_abandoned(LAST_ROUND_S), partial(_carry_out, connection))
+        run(self.locks.release_abandoned(LAST_ROUND_S), partial(_carry_out, connection))
 
     def _rest(self) -> float:
         """Sleep until locks are due for renewal, then measure the wait for the GIL in seconds."""
@@ -131,7 +131,7 @@ class DeleteRetrier(Unconfirmed):
     """
 
     def __init__(self, options: Options) -> None:
-        super().__init__(remembers=options.swallows)
+        super().__init__(remembers=options.misses_on_error)
         self._store = options.store
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
@@ -205,7 +205,7 @@ def _close_all() -> None:
         run(retrier.close(), lambda _: time.sleep(POLL_S))
 
 
-class Prober(Gate):
+class Prober(CircuitBreaker):
     """The thread that probes the store during an outage, and ends the outage.
 
     The thread has its own connections, so it also works while the client's event loop is blocked.
@@ -213,7 +213,7 @@ class Prober(Gate):
     """
 
     def __init__(self, options: Options) -> None:
-        super().__init__(options.timeout if options.computes else None)
+        super().__init__(options.timeout if options.computes_on_error else None)
         self._store = options.store
         self._space = Space(options.namespace)
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
@@ -238,9 +238,9 @@ class Prober(Gate):
         The wait is at most a tenth of their computing time, so that an outage cannot make the job
         much longer.
         """
-        cost_s = sum(result.cost_s for result in self.kept.copy())
+        cost_s = sum(result.cost_s for result in self.deferred.copy())
         until = monotonic() + min(KEPT_WAIT_SHARE * cost_s, MAX_KEPT_WAIT_S)
-        while self.kept and self._has_work() and monotonic() < until:
+        while self.deferred and self._has_work() and monotonic() < until:
             yield Pause(POLL_S)
 
     def forget(self) -> None:
@@ -248,11 +248,11 @@ class Prober(Gate):
         self._alarms = SimpleQueue()
 
     def _has_work(self) -> bool:
-        return (self.is_shut or bool(self.kept)) and not self._is_closed
+        return (self.is_open or bool(self.deferred)) and not self._is_closed
 
     def _run(self) -> None:
         with suppress(Empty):
-            self._alarms.get(timeout=max(self.breaker.probe_at - monotonic(), 0.0))
+            self._alarms.get(timeout=max(self.state.probe_at - monotonic(), 0.0))
         if self._is_closed:
             return
         # Each probe begins anew, so that no state of a connection can outlast the outage.
@@ -279,12 +279,12 @@ class HitReporter(Hits):
     outage, nobody waits for the thread.
     """
 
-    def __init__(self, store: Store, gate: Gate, timeout_s: float) -> None:
+    def __init__(self, store: Store, circuit_breaker: CircuitBreaker, timeout_s: float) -> None:
         # A local cache keeps the usage records anyway, and a script that only hits must not wait
         # for a disk sync.
         super().__init__(persists_uses=store.directory is None)
         self.last_report_s = min(timeout_s, LAST_REPORT_S)
-        self._gate = gate
+        self._circuit_breaker = circuit_breaker
         self._store = store
         self._thread = OnDemand("tiercluster-hits")
         self._alarms = SimpleQueue[None]()
@@ -299,7 +299,7 @@ class HitReporter(Hits):
     def report_all(self, timeout_s: float) -> Procedure[None]:
         """Report the pending hits now, and wait for any report that the thread is sending."""
         until = monotonic() + timeout_s
-        if self._gate.is_shut:
+        if self._circuit_breaker.is_open:
             return
         yield from self.report(timeout_s)
         while self._is_reporting and not self._thread.is_here and monotonic() < until:

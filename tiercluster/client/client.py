@@ -184,7 +184,7 @@ class Client(Handle[Connection]):
                 self._run(api.unseal(read))
             return read.value(api.values, default)
         except TierclusterError as error:
-            if not api.swallows(error):
+            if not api.swallow_if_allowed(error):
                 raise
             return default
 
@@ -435,7 +435,7 @@ class Client(Handle[Connection]):
         Returns:
             True if the value was stored, False if the key does not exist.
         """
-        return self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl, persist=persist))
+        return self._run(self._api.store_if(Mode.REPLACE, key, value, ttl, persist=persist))
 
     def cas(
         self,
@@ -461,7 +461,7 @@ class Client(Handle[Connection]):
         Returns:
             True if the value was stored, False if the key has another version or does not exist.
         """
-        return self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version, persist))
+        return self._run(self._api.store_if(Mode.CAS, key, value, ttl, version, persist))
 
     def incr(
         self,
@@ -831,7 +831,7 @@ class Client(Handle[Connection]):
         try:
             return run(procedure, self._carry_out)
         except TierclusterError as error:
-            if not self._api.swallows(error):
+            if not self._api.swallow_if_allowed(error):
                 raise
             return fallback
 

@@ -71,7 +71,7 @@ class ClusterCalls:
         return placement(router.route(slot), [member for member in members if member])
 
     def tiers(self) -> Procedure[list[TierStatus]]:
-        until = self._api.end_of_call()
+        until = self._api.new_deadline()
         router = yield from fetch_map(until)
         statuses: list[TierStatus] = []
         for member in router.tier_map.members:

@@ -49,7 +49,7 @@ def local(
     """
     store = EmbeddedStore.of(directory, size)
     client = Client(**_arguments(store, options))
-    if not api_of(client).options.computes:
+    if not api_of(client).options.computes_on_error:
         runner_of(client)(store.open())
     return client
 

@@ -145,7 +145,7 @@ class Handle(StandsFor, Generic[C]):
         self._retrier = DeleteRetrier(options)
         self._prober = Prober(options)
         swallowed = Swallowed(self._retrier, self._prober)
-        self._keeper = LockKeeper(self._store, swallowed.gate)
+        self._keeper = LockKeeper(self._store, swallowed.circuit_breaker)
         self._hits = HitReporter(self._store, self._prober, options.timeout)
         # Stop the threads even if the client is dropped without being closed.
         for thread in (self._keeper, self._retrier, self._prober, self._hits):
@@ -181,7 +181,7 @@ class Handle(StandsFor, Generic[C]):
         self._swallowed = swallowed
         # A shortcut, because every call checks whether this dict is empty.
         self._pending_invalidations = swallowed.unconfirmed.pending
-        self._api = Api(options, Space(name), swallowed, self._keeper.holds)
+        self._api = Api(options, Space(name), swallowed, self._keeper.locks)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -257,7 +257,7 @@ class Handle(StandsFor, Generic[C]):
 
     def _stands_for(self) -> object:
         """Return what to hash when a cached function receives this client, or closes over it."""
-        return self._store.stands_for(), self.namespace
+        return self._store.identity_for_keys(), self.namespace
 
     @property
     def namespace(self) -> str:

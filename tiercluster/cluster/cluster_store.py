@@ -108,7 +108,7 @@ class ClusterStore(Store):
         proxy = proxy_of(self.seeds)
         return arguments | {"proxy": f"socks5://{proxy}"} if proxy else arguments
 
-    def stands_for(self) -> object:
+    def identity_for_keys(self) -> object:
         return set(self.seeds)
 
     # --- connections ----------------------------------------------------------------------------
@@ -181,10 +181,10 @@ class ClusterStore(Store):
     def ping(self, space: Space) -> Procedure[object]:
         return fetch_map()
 
-    def failed_parts(self) -> Procedure[list[str]]:
+    def failed_components(self) -> Procedure[list[str]]:
         return _failed_parts((yield from fetch_map()).tier_map)
 
-    def hiding_parts(self) -> Procedure[list[str]]:
+    def components_hiding_entries(self) -> Procedure[list[str]]:
         tier_map = (yield from fetch_map()).tier_map
         # Without replicas, a tier in memory has the only copies, too.
         return _failed_parts(tier_map) if tier_map.copies == 1 or tier_map.may_hide_entries else []
@@ -218,10 +218,10 @@ class ClusterStore(Store):
                 "`tiercluster status` shows that it is back"
             )
 
-    def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
+    def apply_deadline(self, until: float, delete: Procedure[T]) -> Procedure[T]:
         return with_deadline(until, delete)
 
-    def in_groups(
+    def run_per_node(
         self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
     ) -> Procedure[None]:
         yield (newest := MapOp())

@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_selected
-from tiercluster.operations.globs import compiled, escaped
+from tiercluster.operations.globs import compile_glob, escape_glob
 from tiercluster.operations.selectors import Selection
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import encode_text
@@ -42,7 +42,7 @@ class KeyGlob:
         wild = _WILD.search(pattern)
         self.prefix = pattern[: wild.start()] if wild else pattern
         self._rest = _TOKEN.sub(_for_redis, pattern.removeprefix(self.prefix))
-        self._matches = compiled(escaped(self.prefix) + self._rest).fullmatch
+        self._matches = compile_glob(escape_glob(self.prefix) + self._rest).fullmatch
 
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
@@ -60,5 +60,5 @@ class KeyGlob:
 def _for_redis(token: re.Match[str]) -> str:
     """Translate a set, or a character that only Redis takes for special, to the rules of Redis."""
     if token["set"] is None:
-        return escaped(token[0])
-    return f"[{'^' if token['not'] else ''}{escaped(token['set'])}]"
+        return escape_glob(token[0])
+    return f"[{'^' if token['not'] else ''}{escape_glob(token['set'])}]"

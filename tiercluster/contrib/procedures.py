@@ -93,13 +93,11 @@ def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> P
 def _add(
     api: Api, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL
 ) -> Procedure[bool]:
-    if (yield from api.store_encoded_once(Mode.ADD, encoded_key, data, flags, ttl)):
+    if (yield from api.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)):
         return True
     if not (broken := (yield from _undecodable_version(api, encoded_key))):
         return False
-    return bool(
-        (yield from api.store_encoded_once(Mode.CAS, encoded_key, data, flags, ttl, broken))
-    )
+    return bool((yield from api.store_encoded_if(Mode.CAS, encoded_key, data, flags, ttl, broken)))
 
 
 def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
@@ -124,11 +122,11 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     if (found := (yield from api.cached(encoded_key))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
-    metadata = yield from api.best_effort(api.metadata(tags), None)
+    metadata = yield from api.best_effort(api.add_tag_tokens(tags), None)
     value = (yield Compute(compute)) if callable(compute) else compute
     try:
         if metadata is not None:
-            entry = yield from api.prepare(*api.values.encode(value, encoded_key), metadata)
+            entry = yield from api.prepare_entry(*api.values.encode(value, encoded_key), metadata)
             if not (yield from _add(api, encoded_key, *entry, ttl)):
                 found = yield from api.cached(encoded_key)
     except CannotWrite:

@@ -113,7 +113,7 @@ class EmbeddedStore(Store):
     def location(self) -> str:
         return str(self.directory.name)
 
-    def stands_for(self) -> object:
+    def identity_for_keys(self) -> object:
         return str(self.directory.parent)  # without the user id, which a restored cache may change
 
     def connect(self) -> EmbeddedConnection:

@@ -16,7 +16,7 @@ from typing import Final
 
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError, ValueTooLarge
-from tiercluster.operations.buffers import filled
+from tiercluster.operations.buffers import fill_new_buffer
 from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
 from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
@@ -165,7 +165,9 @@ class FileDownload(Download):
         is_one_large_part = bytes_of(1) < size_bytes <= self.manifest.part_bytes
         if is_writable and is_one_large_part and not reader.is_compressed:
             return (yield from self._verified(FileWork(partial(reader.plain.map, is_writable))))
-        return (yield from filled(size_bytes, partial(self.read, 0), is_writable=is_writable))
+        return (
+            yield from fill_new_buffer(size_bytes, partial(self.read, 0), is_writable=is_writable)
+        )
 
     def keep(self) -> Procedure[None]:
         with suppress(TierclusterError):  # `read` raises the error again

@@ -195,7 +195,7 @@ def _store(engine: Engine, write: StoreOp, wait_s: float) -> None:
             write.versions[some] = engine.write(partial(_put, write, some), wait_s, size_bytes)
         except Blocked as error:
             if write.attachments and write.flags[0] & PERSISTENT:
-                # This begins an outage, through which the gate keeps the costly result.
+                # This begins an outage, through which the breaker keeps the costly result.
                 raise DeadlineExceeded(str(error)) from None
             raise
 

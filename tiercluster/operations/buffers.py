@@ -15,7 +15,7 @@ from .parts import bytes_of, out_of_memory
 from .steps import Procedure
 
 
-def filled(
+def fill_new_buffer(
     size_bytes: int, fill: Callable[[memoryview], Procedure[None]], *, is_writable: bool
 ) -> Procedure[Buffer]:
     """Allocate a buffer, let ``fill`` write into it, and return it.

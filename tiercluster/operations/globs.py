@@ -34,18 +34,18 @@ class Pattern:
         self.prefix = "".join(takewhile(bool, map(_literal, tokens)))
         others = tokens[len(self.prefix) :]
         self.rest = "".join("*" if token["star"] else token[0] for token in others)
-        self._expression = compiled(text)
+        self._expression = compile_glob(text)
 
     def matches(self, key: str) -> bool:
         return self._expression.fullmatch(key) is not None
 
 
-def escaped(text: str) -> str:
+def escape_glob(text: str) -> str:
     """Return the glob that matches only this text."""
     return re.sub(r"[*?\[\]\\^]", r"\\\g<0>", text)
 
 
-def compiled(glob: str, separators: str = "") -> re.Pattern[str]:
+def compile_glob(glob: str, separators: str = "") -> re.Pattern[str]:
     """Translate any text as a glob, in which no star matches one of the ``separators``."""
     segments = [""]
     for token in _TOKEN.finditer(glob):

@@ -194,7 +194,7 @@ class Store(Protocol):
         """Return the arguments of `Client` by which a pickled copy finds the store."""
         return {"nodes": self, "credentials": None}
 
-    def stands_for(self) -> object:
+    def identity_for_keys(self) -> object:
         """Return the value that identifies this store when a client is hashed into a cache key."""
 
     # --- connections ----------------------------------------------------------------------------
@@ -231,12 +231,12 @@ class Store(Protocol):
         """Raise unless some part of the store answers."""
         return self.probe(space)
 
-    def failed_parts(self) -> Procedure[list[str]]:
+    def failed_components(self) -> Procedure[list[str]]:
         """Return the names of the components that are down, whose entries may be missing."""
         yield from ()
         return []
 
-    def hiding_parts(self) -> Procedure[list[str]]:
+    def components_hiding_entries(self) -> Procedure[list[str]]:
         """Return the names of the components that are out, if all copies of an entry may be too."""
         yield from ()
         return []
@@ -269,14 +269,14 @@ class Store(Protocol):
         """Raise Unavailable if scans may be leaving out entries that can come back."""
         yield from ()
 
-    def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
+    def apply_deadline(self, until: float, delete: Procedure[T]) -> Procedure[T]:
         """Apply the caller's deadline ``until`` to a delete of many keys.
 
         A store that does the work in the caller's process ignores the deadline.
         """
         return delete
 
-    def in_groups(
+    def run_per_node(
         self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
     ) -> Procedure[None]:
         """Run ``work`` separately for the keys of each node, ignoring errors of the store.

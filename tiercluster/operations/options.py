@@ -82,12 +82,12 @@ class Options:
     secret: Secret | None = None  # for the pickles of cached functions
 
     @property
-    def swallows(self) -> bool:
+    def misses_on_error(self) -> bool:
         """Whether plain reads and writes hide a failure of the cluster."""
         return self.on_error is OnError.MISS
 
     @property
-    def computes(self) -> bool:
+    def computes_on_error(self) -> bool:
         """Whether cached functions compute their result instead of raising a cluster failure."""
         return self.on_error is not OnError.RAISE
 

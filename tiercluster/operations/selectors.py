@@ -3,7 +3,7 @@
 Messages, marks and logs carry a selector as bytes, in one of two forms:
 
     an encoded prefix                                            all keys that begin with it
-    0xFF, three sizes, glob, separators, spared, encoded prefix  only some; see `Selection`
+    0xFF, three sizes, glob, separators, excluded, encoded prefix  only some; see `Selection`
 
 No encoded prefix begins with 0xFF, because no namespace is that long.
 """
@@ -28,7 +28,7 @@ from tiercluster.values.keys import (
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 
-from .globs import compiled
+from .globs import compile_glob
 
 MAX_FILTER_BYTES: Final = 255  # of a selector, apart from its prefix and its head
 MAX_DECODED: Final = 2048  # selectors that are remembered
@@ -48,13 +48,13 @@ class Selection:
             those of locks and upload leases, on which running programs rely.
         glob: What the rest of a key must match.
         separators: The characters that a star in the glob does not match.
-        spared: The rest of one key that is not selected, if any.
+        excluded: The rest of one key that is not selected, if any.
     """
 
     prefix: bytes
     glob: str = "*"
     separators: str = ""
-    spared: str = ""
+    excluded: str = ""
 
     @cached_property
     def is_prefix(self) -> bool:
@@ -63,7 +63,7 @@ class Selection:
 
     @property
     def is_too_long(self) -> bool:
-        return len(encode_text(self.glob + self.separators + self.spared)) > MAX_FILTER_BYTES
+        return len(encode_text(self.glob + self.separators + self.excluded)) > MAX_FILTER_BYTES
 
     def encode(self) -> bytes:
         """Return the selector; InvalidKey if it is too long."""
@@ -73,7 +73,7 @@ class Selection:
             raise InvalidKey(
                 f"a pattern to delete has at most {MAX_FILTER_BYTES} bytes from its first wildcard"
             )
-        texts = [*map(encode_text, (self.glob, self.separators, self.spared))]
+        texts = [*map(encode_text, (self.glob, self.separators, self.excluded))]
         return b"".join((_FILTERED, bytes(map(len, texts)), *texts, self.prefix))
 
     def has(self, key: bytes) -> bool:
@@ -84,13 +84,13 @@ class Selection:
 
     def _has_rest(self, key: bytes) -> bool:
         rest = decode_text(key[len(self.prefix) :])
-        if self.spared and rest == self.spared:
+        if self.excluded and rest == self.excluded:
             return False
         return self._expression.fullmatch(rest) is not None
 
     @cached_property
     def _expression(self) -> re.Pattern[str]:
-        return compiled(self.glob, self.separators)
+        return compile_glob(self.glob, self.separators)
 
     def counts(self, key: bytes) -> bool:
         """Return whether a deleted key is counted: of all namespaces, only the users' are."""

@@ -28,7 +28,7 @@ class Pause(NamedTuple):
     seconds: float
 
 
-class OwnTurn(Pause):
+class YieldToEventLoop(Pause):
     """A step before slow, blocking work, at which an event loop first serves its other tasks."""
 
 

@@ -96,12 +96,12 @@ def own_tag_of(function: str) -> str:
     return f"\0{function}"
 
 
-def spare_id(tag_id: bytes) -> bytes:
+def fallback_tag_id(tag_id: bytes) -> bytes:
     """Return the id of a tag's fallback token, used while its primary token is unreachable."""
     return tag_id[: -len(SPARE_MARK)] + SPARE_MARK
 
 
-def has_spare(encoded_key: bytes) -> bool:
+def has_fallback_token(encoded_key: bytes) -> bool:
     """Return whether an encoded key names a tag's primary token, rather than its fallback token."""
     return is_token(encoded_key) and not encoded_key.endswith(SPARE_MARK)
 

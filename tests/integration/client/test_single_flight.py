@@ -181,13 +181,13 @@ def test_a_lock_shorter_than_a_round_trip_is_refused(client: Any, lock: Any) -> 
 
 INTERRUPTED_AS_THE_LOCK_IS_GRANTED = """
 import contextlib, sys, tiercluster
-from tiercluster.calls.holds import Hold
+from tiercluster.calls.locks import CacheLock
 
-def interrupted(hold, ttl_s, add=Hold._add):
+def interrupted(hold, ttl_s, add=CacheLock._add):
     yield from add(hold, ttl_s)
     raise KeyboardInterrupt
 
-Hold._add = interrupted
+CacheLock._add = interrupted
 cache = tiercluster.local(sys.argv[1])
 with contextlib.suppress(KeyboardInterrupt):
     cache.get_or_set("key", list, lock=3600)

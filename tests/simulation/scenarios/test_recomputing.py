@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.calls import api, gate, holds
+from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
@@ -106,7 +106,16 @@ CALLS: dict[str, Callable[[Caller], None]] = {
 def make_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeCaller:
     def make_caller(nodes: int) -> Caller:
         cluster = make(nodes)
-        for module in api, gate, batches, results, cached_calls, single_flight, holds, catalog:
+        for module in (
+            api,
+            circuit_breaker,
+            batches,
+            results,
+            cached_calls,
+            single_flight,
+            locks,
+            catalog,
+        ):
             monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
         cluster.store("small", 10, SMALL)
         return Caller(cluster)

@@ -16,7 +16,7 @@ import pytest
 
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import Scripts, Traced
-from tiercluster.calls import api, gate, holds
+from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
@@ -103,8 +103,8 @@ class Job:
 
     def _keep(self, own: Api, worker: int) -> Procedure[None]:
         while worker not in self.dead:
-            yield from own.holds.tend()
-            yield Pause(holds.RENEW_S)
+            yield from own.locks.maintain()
+            yield Pause(locks.RENEW_S)
 
     def _call(self, own: Api, worker: int, function_s: float) -> Procedure[None]:
         """Call the function in a context of its own, as a thread does, and let it take its time."""
@@ -138,7 +138,7 @@ def make_job(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeJob:
     def make_job(nodes: int, **changes: Any) -> Job:
         sizes = {"memory_bytes": TIER_BYTES, "cold_bytes": TIER_BYTES}
         cluster = make(nodes, **sizes | changes)
-        for module in api, gate, results, cached_calls, single_flight, holds:
+        for module in api, circuit_breaker, results, cached_calls, single_flight, locks:
             monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
         return Job(cluster)
 

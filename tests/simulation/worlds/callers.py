@@ -22,7 +22,7 @@ from tests.simulation.checkers.promises import UNKNOWN_S, Violation
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import WALL
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
-from tiercluster.calls import gate, holds, scans, unconfirmed
+from tiercluster.calls import circuit_breaker, locks, scans, unconfirmed
 from tiercluster.calls.api import Api
 from tiercluster.cluster.cluster_store import PERSIST_FROM_S
 from tiercluster.common.stopwatch import Stopwatch
@@ -57,11 +57,20 @@ def in_virtual_time(loop: Loop) -> Iterator[None]:
     """Give the code of cached functions the world's clocks and random numbers."""
     wall = SimpleNamespace(time=lambda: WALL + loop.now)
     with ExitStack() as stack:
-        for module in gate, holds, unconfirmed, cached_calls, results, single_flight, catalog, hits:
+        for module in (
+            circuit_breaker,
+            locks,
+            unconfirmed,
+            cached_calls,
+            results,
+            single_flight,
+            catalog,
+            hits,
+        ):
             stack.enter_context(patch.object(module, "monotonic", lambda: loop.now))
         for module in explanations, catalog:
             stack.enter_context(patch.object(module, "time", wall))
-        stack.enter_context(patch.object(holds, "chance", loop.random))
+        stack.enter_context(patch.object(locks, "chance", loop.random))
         stack.enter_context(patch.object(Stopwatch, "busy_s", lambda _, elapsed_s: elapsed_s))
         yield
 

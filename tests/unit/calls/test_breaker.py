@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from tiercluster.calls.breaker import (
+from tiercluster.calls.breaker_state import (
     COOLDOWN_S,
     MAX_COOLDOWN_S,
     MAX_RELAPSE_COOLDOWN_S,
     RELAPSE_S,
-    Breaker,
-    State,
+    BreakerState,
+    Phase,
 )
 
-OPEN = Breaker().call_failed(99.0, 100.0)
+OPEN = BreakerState().call_failed(99.0, 100.0)
 
 
 def test_only_a_probe_closes_it() -> None:
-    assert (OPEN.state, OPEN.probe_at) == (State.OPEN, 100.0 + COOLDOWN_S)
+    assert (OPEN.phase, OPEN.probe_at) == (Phase.OPEN, 100.0 + COOLDOWN_S)
     assert OPEN.call_failed(100.0, 101.0) == OPEN.probe_passed(101.0) == OPEN
-    assert OPEN.probe_began().state is State.HALF_OPEN
-    assert OPEN.probe_began().probe_failed(101.0).state is State.OPEN
-    assert OPEN.probe_began().probe_passed(101.0).state is State.CLOSED
+    assert OPEN.probe_began().phase is Phase.HALF_OPEN
+    assert OPEN.probe_began().probe_failed(101.0).phase is Phase.OPEN
+    assert OPEN.probe_began().probe_passed(101.0).phase is Phase.CLOSED
 
 
 def test_probes_get_rarer_as_the_outage_lasts() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.calls import holds
+from tiercluster.calls import locks
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import AccessDenied, Unavailable
@@ -30,17 +30,17 @@ class Node:
 
 
 def test_the_other_locks_are_still_renewed() -> None:
-    held = holds.Holds()
+    held = locks.LockRegistry()
     for key in KEYS:
-        run(holds.Hold(held, key, 600, is_renewed=True).acquire(), Node())
-    run(held.tend(), node := Node(LOST))
+        run(locks.CacheLock(held, key, 600, is_renewed=True).acquire(), Node())
+    run(held.maintain(), node := Node(LOST))
     assert node.applied == [KEPT, KEPT], "touched, and read"
 
 
 def test_a_denied_lock_needs_no_release() -> None:
-    held = holds.Holds()
+    held = locks.LockRegistry()
     with pytest.raises(AccessDenied):
-        run(holds.Hold(held, LOST, 600, is_renewed=True).acquire(), Node(LOST))
+        run(locks.CacheLock(held, LOST, 600, is_renewed=True).acquire(), Node(LOST))
     assert not held
 
 

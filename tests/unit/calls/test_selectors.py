@@ -26,7 +26,7 @@ KEYS = ["u:", "u:1", "u:é", "u:1:cart", "v:1"]
         (Selection(START, ""), ["u:"]),
         (Selection(START, "?"), ["u:1", "u:é"]),
         (Selection(START, "*", ":"), KEYS[:3]),
-        (Selection(START, spared="1"), ["u:", "u:é", "u:1:cart"]),
+        (Selection(START, excluded="1"), ["u:", "u:é", "u:1:cart"]),
     ],
 )
 def test_a_selector_covers_only_its_keys(selection: Selection, selected: list[str]) -> None:

@@ -248,7 +248,7 @@ def test_a_key_that_is_overwritten_in_a_loop_evicts_nothing(make: Make) -> None:
 
 @pytest.mark.slow
 def test_the_parts_of_a_short_upload_leave_at_once_if_its_condition_fails(three: Nodes) -> None:
-    assert not three.run(three.api.stored_once(Mode.CAS, "k", SHORT, None, 7))
+    assert not three.run(three.api.store_if(Mode.CAS, "k", SHORT, None, 7))
     assert three.files()
     three.wait(SOON_S)
     assert not three.files()
@@ -344,7 +344,7 @@ def test_a_value_that_no_disk_takes_ends_the_old_one(make: Make) -> None:
         node.cold.failing = FailureKind.GONE
     assert (three.set(key, value(1, 60 * PIECE)), three.get(key)) == (False, None)
     with pytest.raises(Unavailable, match="no disk"):
-        three.run(three.api.stored_once(Mode.ADD, key, value(1, 60 * PIECE), None))
+        three.run(three.api.store_if(Mode.ADD, key, value(1, 60 * PIECE), None))
 
 
 def test_a_write_that_lost_a_part_on_the_way_is_not_acknowledged(three: Nodes) -> None:
@@ -363,7 +363,7 @@ def test_a_missing_part_is_a_miss_for_every_read_and_an_add_takes_its_place(thre
     assert three.run(three.api.ttl("k")) is None
     with pytest.raises(KeyError):
         three.run(files.open_file(three.api, "k", "rb", None, (), 0))
-    assert three.run(three.api.stored_once(Mode.ADD, "k", value(2), None)) is True
+    assert three.run(three.api.store_if(Mode.ADD, "k", value(2), None)) is True
     assert three.get("k") == value(2)
 
 
@@ -400,7 +400,7 @@ def test_a_reader_finishes_the_value_that_it_began_or_gets_the_newer_one(three: 
     three.once_before(is_read, lambda: overwrite(3, 2 + SOON_S))
     item = three.run(three.api.gets("k"))
     assert item.value == value(3)
-    assert three.run(three.api.stored_once(Mode.CAS, "k", 1, None, item.version))
+    assert three.run(three.api.store_if(Mode.CAS, "k", 1, None, item.version))
 
 
 @pytest.mark.slow

@@ -55,7 +55,7 @@ def installed(project: Project, version: int, app: str) -> Any:
 
 def trace_of(cache: Client, function: Any) -> bytes:
     read = GetOp((api_of(cache).space.encode_key(function.key_for()),), meta=True)
-    return bytes(runner_of(cache)(api_of(cache).head(read)).metadata.trace)
+    return bytes(runner_of(cache)(api_of(cache).read_entry(read)).metadata.trace)
 
 
 @pytest.mark.parametrize("app", WAYS.values(), ids=WAYS)

@@ -100,7 +100,7 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
     report.failure = None
     for _ in range(2):
         memory.now += SINGLE_FLIGHT_LOCK_S / 2
-        memory.run(memory.api.holds.tend())
+        memory.run(memory.api.locks.maintain())
     assert report() == 2
 
 
@@ -125,7 +125,7 @@ def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
     report.failure = asyncio.CancelledError
     with pytest.raises(asyncio.CancelledError):
         report()
-    memory.run(memory.api.holds.tend())
+    memory.run(memory.api.locks.maintain())
     report.failure = None
     assert report() == 2
 
@@ -138,7 +138,7 @@ def test_one_caller_renews_a_result_however_long_that_takes(memory: Memory, lock
     first = computing(report)
     for _ in range(4):
         memory.now += SINGLE_FLIGHT_LOCK_S / 2
-        memory.run(memory.api.holds.tend())
+        memory.run(memory.api.locks.maintain())
         assert report() == 1
     assert [finished(first), report()] == [2, 2]
 
@@ -406,7 +406,7 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:
     _going = computing(Report(memory, lock=True, tags=["t"]))
     memory.steps.clear()
-    memory.run(memory.api.holds.tend())
+    memory.run(memory.api.locks.maintain())
     read = {key for step in memory.steps if isinstance(step, GetOp) for key in step.keys}
     assert read == memory.entries.keys()
     assert len(read) == 3, "the lock, the claim, and the token of the tag"
@@ -440,7 +440,7 @@ def test_an_invalidation_reaches_a_call_whose_lock_is_renewed(memory: Memory) ->
     report = Report(memory, lock=True)
     going = computing(report)
     assert memory.run(report.calls.invalidate((), {}))
-    memory.run(memory.api.holds.tend())
+    memory.run(memory.api.locks.maintain())
     assert [finished(going), report()] == [1, 2]
 
 

@@ -116,7 +116,7 @@ def test_an_outage_runs_nothing(on_error: Any) -> None:
 
 
 def test_a_miss_takes_no_lock(cache: Client) -> None:
-    with patch("tiercluster.calls.holds.Hold.acquire", paid):
+    with patch("tiercluster.calls.locks.CacheLock.acquire", paid):
         assert_refused("never computed", cache.cached(lock=True)(paid))
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.harness.memory_node import Going, Memory, Takes, calls
-from tiercluster.calls import gate
+from tiercluster.calls import circuit_breaker
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.gate import STORE_TRIES, Gate
+from tiercluster.calls.circuit_breaker import STORE_TRIES, CircuitBreaker
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
@@ -35,12 +35,12 @@ TTL_S = 60.0
 
 
 class Job:
-    """A client with a gate, and its function of ``n``, whose key is ``r:n``."""
+    """A client with a circuit breaker, and its function of ``n``, whose key is ``r:n``."""
 
     def __init__(self, memory: Memory, on_error: str = "compute", **options: Any) -> None:
         plain = calls(on_error)
-        unconfirmed = Unconfirmed(remembers=plain.options.swallows)
-        self.api = Api(plain.options, plain.space, Swallowed(unconfirmed, Gate(1.0)))
+        unconfirmed = Unconfirmed(remembers=plain.options.misses_on_error)
+        self.api = Api(plain.options, plain.space, Swallowed(unconfirmed, CircuitBreaker(1.0)))
         self.memory = memory
         self.cost_s = 1.0
         self.runs = 0
@@ -70,7 +70,7 @@ class Job:
         return [going.result for going in goings]
 
     def probe(self) -> None:
-        self.memory.run(self.api.gate.recover(self.api.store.probe(self.api.space)))
+        self.memory.run(self.api.circuit_breaker.recover(self.api.store.probe(self.api.space)))
 
     def stored(self, n: int = 0) -> Any:
         return self.memory.run(self.memory.api.get(f"r:{n}", None))
@@ -98,7 +98,7 @@ def test_one_request_fails_in_all_wherever_the_outage_begins(
     assert memory.run(get_or_set(job.api, "k", lambda: 3, None, lock, ["t"])) == 3
     assert [isinstance(one, Operation | Pause) for one in memory.steps].count(True) == 1
     job.probe()
-    assert job.api.gate.is_shut
+    assert job.api.circuit_breaker.is_open
     memory.fails.clear()
     job.probe()
     assert [job(4), job(4), job.runs] == [[4], [4], 4]
@@ -107,7 +107,9 @@ def test_one_request_fails_in_all_wherever_the_outage_begins(
     assert "is back" in over
 
 
-def test_invalidations_raise_and_reach_the_cluster_while_the_gate_is_shut(memory: Memory) -> None:
+def test_invalidations_raise_and_reach_the_cluster_while_the_breaker_is_open(
+    memory: Memory,
+) -> None:
     job = Job(memory)
     job()
     fail(memory)
@@ -136,7 +138,7 @@ def test_the_end_of_a_wait_for_a_fixed_lock_is_no_outage(memory: Memory) -> None
     callers = [get_or_set(job.api, "k", lambda: Takes(30.0, 1), None, 2.0) for _ in range(4)]
     assert [one.result for one in memory.run_all([*map(with_deadlines, callers)])] == [1] * 4
     assert job.api.swallowed.counts()
-    assert not job.api.gate.is_shut
+    assert not job.api.circuit_breaker.is_open
 
 
 def test_a_short_wait_for_a_lock_ends_with_the_first_failure(memory: Memory) -> None:
@@ -205,11 +207,11 @@ def test_no_result_is_served_that_an_invalidation_may_have_passed(
 ) -> None:
     job = Job(memory, "miss", tags=["t"] if event == "tag" else [])
     job.into_an_outage()
-    assert job.api.gate.kept
+    assert job.api.circuit_breaker.deferred
     MEANWHILE[event](job)
     job.probe()
     assert job.stored() is None
-    assert not job.api.gate.is_shut
+    assert not job.api.circuit_breaker.is_open
 
 
 def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory: Memory) -> None:
@@ -218,14 +220,14 @@ def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory:
     job.into_an_outage()
     job.cost_s = 3600.0
     job(1)
-    assert not job.api.gate.kept
+    assert not job.api.circuit_breaker.deferred
 
 
-@pytest.mark.parametrize(("limit", "most"), [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 5)])
+@pytest.mark.parametrize(("limit", "most"), [("MAX_DEFERRED", 2), ("MAX_DEFERRED_BYTES", 5)])
 def test_only_so_many_results_are_kept(
     memory: Memory, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:
-    monkeypatch.setattr(gate, limit, most)
+    monkeypatch.setattr(circuit_breaker, limit, most)
     job = Job(memory)
     assert job.into_an_outage(3) == [[0], [1], [2]]
     job.probe()
@@ -239,17 +241,17 @@ def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
     job.into_an_outage()
     memory.fails[OnceStoreOp] = Unavailable("not now")
     for _ in range(STORE_TRIES):
-        assert job.api.gate.is_shut
+        assert job.api.circuit_breaker.is_open
         job.probe()
-    assert not job.api.gate.is_shut
+    assert not job.api.circuit_breaker.is_open
 
 
 def test_the_lock_stays_until_a_kept_result_is_stored(memory: Memory) -> None:
     job = Job(memory, lock=True)
     job.into_an_outage()
-    memory.run(job.api.holds.tend())
+    memory.run(job.api.locks.maintain())
     assert memory.locks, "or a waiting caller would compute"
     job.probe()
-    memory.run(job.api.holds.tend())
+    memory.run(job.api.locks.maintain())
     assert job.stored() == [0]
     assert not memory.locks

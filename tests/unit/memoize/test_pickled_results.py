@@ -74,7 +74,7 @@ def other_client(served: ServedCluster, cache: Client, **options: Any) -> Client
 
 def stored(cache: Client, key: str = "k") -> Envelope:
     read = GetOp((api_of(cache).space.encode_key(key),), meta=True)
-    entry: Envelope = runner_of(cache)(api_of(cache).head(read))
+    entry: Envelope = runner_of(cache)(api_of(cache).read_entry(read))
     assert entry.flags == SIGNED
     return entry
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_node import Memory, Outcome, Takes, calls
-from tiercluster.calls import holds
+from tiercluster.calls import locks
 from tiercluster.calls.api import Api
-from tiercluster.calls.holds import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
+from tiercluster.calls.locks import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.single_flight import (
     MAX_RETRY_PERIOD_S,
@@ -143,7 +143,7 @@ def keeper(api: Api, seconds: float) -> Procedure[None]:
     """What the client's thread does."""
     for _ in range(int(seconds / RENEW_S)):
         yield Pause(RENEW_S)
-        yield from api.holds.tend()
+        yield from api.locks.maintain()
 
 
 def outage(memory: Memory, begins_s: float, lasts_s: float) -> Procedure[None]:
@@ -260,7 +260,7 @@ def test_a_function_that_hangs_loses_its_lock_after_a_day(memory: Memory) -> Non
     assert memory.locks
     memory.run(keeper(memory.api, 2 * SINGLE_FLIGHT_LOCK_S))
     assert not memory.locks
-    assert not memory.api.holds
+    assert not memory.api.locks
 
 
 def test_the_lock_of_an_abandoned_call_is_not_renewed(memory: Memory) -> None:
@@ -299,7 +299,7 @@ def test_a_thread_that_seldom_runs_asks_for_a_longer_lock(
 ) -> None:
     _holder = holding(memory)
     memory.now += RENEW_S
-    memory.run(memory.api.holds.tend(stall_s))
+    memory.run(memory.api.locks.maintain(stall_s))
     assert [lock.ends for lock in memory.locks.values()] == [
         memory.now + SINGLE_FLIGHT_LOCK_S + slack_s
     ]
@@ -320,10 +320,10 @@ def test_the_child_of_a_fork_does_not_renew_the_lock_of_its_parent(
 ) -> None:
     _holder = holding(memory)
     held = memory.locks
-    monkeypatch.setattr(holds, "process", lambda: (0, 0))
+    monkeypatch.setattr(locks, "process", lambda: (0, 0))
     memory.run(keeper(memory.api, RENEW_S))
     assert memory.locks == held
-    assert not memory.api.holds
+    assert not memory.api.locks
 
 
 # --- lost answers ---------------------------------------------------------------------------------
@@ -342,7 +342,7 @@ def test_a_lock_whose_grant_was_not_seen_is_released_if_it_is_ours(
         procedure.throw(error())
     memory.run(keeper(api, RENEW_S))
     assert memory.locks == held
-    assert not api.holds
+    assert not api.locks
 
 
 def test_a_failed_release_is_retried(memory: Memory) -> None:
@@ -358,7 +358,7 @@ def test_a_failed_release_is_retried(memory: Memory) -> None:
 def test_a_lock_that_is_regained_after_its_release_is_released_again(memory: Memory) -> None:
     holder = holding(memory)
     memory.evict(*memory.locks)
-    add = steps_until(OnceStoreOp, memory, renewal := memory.api.holds.tend())
+    add = steps_until(OnceStoreOp, memory, renewal := memory.api.locks.maintain())
     memory.run(holder, "made")
     memory.carry_out(add)
     memory.run(renewal)

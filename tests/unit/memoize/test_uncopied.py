@@ -17,9 +17,11 @@ def test_an_array_goes_to_a_file_from_its_own_memory_and_to_an_entry_as_a_copy()
     with Client("127.0.0.1:1") as client:
         api = api_for_results(api_of(client), Mock())
         encoded = draft_of(api.values, array, b"key").finish(b"")
-        file, _ = api.entry(*encoded, Metadata(persist=True))
+        file, _ = api.build_entry(*encoded, Metadata(persist=True))
         assert isinstance(file, Large)
         assert file.may_be_entry
         assert any(np.shares_memory(array, np.frombuffer(view, "B")) for view in file.buffers)
-        assert api.entry(*encoded, Metadata(persist=False)) == api_of(client).values.encode(array)
+        assert api.build_entry(*encoded, Metadata(persist=False)) == api_of(client).values.encode(
+            array
+        )
         assert isinstance(api.values.encode(array[:100])[0], bytes)

@@ -219,7 +219,7 @@ class _Export:
         self._progress("listing", 0.0)
         self._gaps += [
             f"{name} is down: the archive lacks the values that have no other copy"
-            for name in self._run(self._api.store.failed_parts())
+            for name in self._run(self._api.store.failed_components())
         ]
         apis = [catalog.api_for(self._api, name) for name in sorted({*namespaces} or self._names())]
         contents = [self._run(_contents(api, choice)) for api in apis]

@@ -339,7 +339,9 @@ class Import:
     def _add_notes(self, api: Api, batch: Batch) -> Procedure[None]:
         if notes := [note for note in batch.notes if not note.retention.is_expired]:
             keys = [entry_keys.note_key(api.space.name, note.name) for note in notes]
-            flags = bytes(api.mark(RAW, self._metadata(note.retention)) for note in notes)
+            flags = bytes(
+                api.add_storage_flags(RAW, self._metadata(note.retention)) for note in notes
+            )
             add = OnceStoreOp(Mode.ADD, keys, [note.value for note in notes], flags, None)
             add.ttls = [note.retention.left_s for note in notes]
             yield add
@@ -352,7 +354,7 @@ class Import:
         """
         ids = tuple({tag for arrival in arrivals for tag in arrival.entry.tags})
         persist = any(self._metadata(arrival.entry.retention).persist for arrival in arrivals)
-        shared = yield from api.tags.metadata_of_ids(ids, Metadata(), persist)
+        shared = yield from api.tags.add_tokens_by_id(ids, Metadata(), persist)
         if shared is not None and persist and not shared.has_persistent_tokens:
             yield from api.tags.persist(shared.tokens)
         tokens = dict(zip(ids, shared.tokens, strict=True)) if shared else {}
@@ -370,7 +372,7 @@ class Import:
         small: _Encoded = []
         for arrival in arrivals:
             encoded = self._encoded(api, arrival)
-            data, arrival.flags = api.entry(*encoded, arrival.metadata, is_bulk=True)
+            data, arrival.flags = api.build_entry(*encoded, arrival.metadata, is_bulk=True)
             arrival.record = _record_of(api, arrival)
             if isinstance(data, Large) or arrival.has_manifest:
                 yield from self._add_alone(api, arrival, data)
@@ -399,7 +401,7 @@ class Import:
         key = arrival.encoded_key
         ttl_s = api.ttl_of(retention.left_s)
         if isinstance(data, Large):
-            add = api.store_large_once(
+            add = api.store_large_if(
                 Mode.ADD, key, data, arrival.flags, ttl_s, attachment=arrival.record
             )
         else:
@@ -488,7 +490,7 @@ def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
         api, [arrival.encoded_key for arrival in arrivals]
     )
     heads = {at: head for at, head in enumerate(peek.heads) if head and are_there[at]}
-    valid = yield from api.tags.valid(heads, inf)
+    valid = yield from api.tags.filter_valid(heads, inf)
     for at, arrival in enumerate(arrivals):
         if are_there[at] and (at in valid or at not in heads):
             arrival.fate = Fate.PRESENT

@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.speeds import Measurement
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.operations.buffers import filled
+from tiercluster.operations.buffers import fill_new_buffer
 from tiercluster.operations.interface import PartGone, Stalled
 from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
@@ -143,7 +143,9 @@ class Download:
         yield from self.check()
         fill = partial(self.read, 0)
         try:
-            return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
+            return (
+                yield from fill_new_buffer(self.manifest.size_bytes, fill, is_writable=is_writable)
+            )
         except Stalled:
             if not self._avoided or self._avoided != self._first_holders:
                 raise

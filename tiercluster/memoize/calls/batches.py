@@ -220,7 +220,7 @@ class BatchedCalls(CachedCalls):
             return self._call_batched(batch, mode)
         if self._monitor.should_bypass():
             return self._monitor.time_uncached_run(self._call_batched(batch, switches.OFF))
-        return self._api.gate.guarded(self._call_batched(batch, mode))
+        return self._api.circuit_breaker.guard(self._call_batched(batch, mode))
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         batch = self._parameters.parse(args, kwargs)

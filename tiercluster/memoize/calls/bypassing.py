@@ -119,7 +119,7 @@ class PayoffMonitor:
         if is_costly:
             # Store the raised threshold, so that later processes do not repeat the mistake.
             write = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
-            yield from self._api.gate.guarded(write)
+            yield from self._api.circuit_breaker.guard(write)
         return value
 
     def _forbid_bypass_after_long_wait(self, run: RunTime) -> Procedure[None]:
@@ -127,7 +127,7 @@ class PayoffMonitor:
         if run.is_long_wait and not self._payoff.is_bypass_forbidden:
             with fork_lock():
                 self._payoff.forbid_bypass()
-            yield from self._api.gate.guarded(self._catalog.forbid_bypass())
+            yield from self._api.circuit_breaker.guard(self._catalog.forbid_bypass())
 
     def review_call(
         self, call: Call, started_at: float, key: Key, item_count: int = 1
@@ -159,7 +159,7 @@ class PayoffMonitor:
 
     def _run_best_effort(self, procedure: Procedure[None]) -> Procedure[None]:
         with suppress(TierclusterError):
-            yield from self._api.gate.guarded(with_one_timeout(procedure))
+            yield from self._api.circuit_breaker.guard(with_one_timeout(procedure))
 
     def _judge_slow_checks(self, call: Call, checks: Sequence[Check]) -> Procedure[None]:
         """Compare the slow checks of consecutive calls with their runs, and bypass or warn."""

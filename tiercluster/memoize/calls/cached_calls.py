@@ -340,7 +340,7 @@ class CachedCalls:
     def _describe_miss(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[str]:
         """Return the reason why a call has found no result, for an error message."""
         try:
-            explanation = yield from self._api.gate.guarded(self.explain(args, kwargs))
+            explanation = yield from self._api.circuit_breaker.guard(self.explain(args, kwargs))
         except TierclusterError as error:
             return str(error)
 
@@ -401,7 +401,7 @@ class CachedCalls:
         if mode == switches.REFRESH:
             return (yield from self._recompute(call))
 
-        value = yield from self._api.gate.guarded(self._get_or_compute(call, started_at))
+        value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
 
         # After a slow check, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
@@ -497,7 +497,7 @@ class CachedCalls:
 
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
         brief = error.brief if isinstance(error, NoKey) else "its files have no key"
-        yield from self._api.gate.guarded(self._catalog.record_uncached_call(brief))
+        yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
 
     # --- a miss -----------------------------------------------------------------------------------
 
@@ -613,29 +613,29 @@ class CachedCalls:
         This never waits for the lock. A caller that does not get it returns the cached result.
         """
         lock = self._lock or RENEWED_LOCK
-        hold, lock_state = lock.new_attempt(self._api, loader.encoded_key)
+        cache_lock, lock_state = lock.new_attempt(self._api, loader.encoded_key)
         try:
             is_granted = yield from self._api.best_effort(
-                hold.acquire(), fallback=0, consequence="the cached value was returned"
+                cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
             )
             if not is_granted:
                 return Outcome(stale.value, Status.ALREADY_CACHED)
 
             outcome = yield from self._renew_under_lock(stale, loader, lock_state)
             with suppress(TierclusterError):  # the background thread retries the release
-                yield from hold.release()
+                yield from cache_lock.release()
             return outcome
         except Exception:
             # Keep the lock until it expires, so that other callers go on using the cached result
             # instead of each running a function that is failing.
-            hold.let_expire()
+            cache_lock.let_expire()
             # Callers that miss once the result has expired must not wait for that lock, though.
             if self._lock:
                 with suppress(TierclusterError):
-                    yield from mark_failure(self._api, loader.encoded_key, hold, lock.ttl_s)
+                    yield from mark_failure(self._api, loader.encoded_key, cache_lock, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
-            hold.give_up()
+            cache_lock.give_up()
             raise
 
     def _renew_under_lock(
@@ -740,7 +740,9 @@ class CachedCalls:
 
     def _delete_keys(self, keys: Sequence[Key]) -> Procedure[bool]:
         delete = DeleteOp(self._api.space.encode_keys(keys))
-        yield from self._api.or_miss(self._api.unconfirmed.invalidating(delete), fallback=None)
+        yield from self._api.or_miss(
+            self._api.unconfirmed.write_or_invalidate(delete), fallback=None
+        )
         deleted_keys = list(compress(keys, delete.found))
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
@@ -950,7 +952,7 @@ class CallLoader:
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Run the function, and try to cache its result."""
         # If the key has changed while we waited for the lock, the new key may have a result.
-        may_have_waited = lock_state.hold is not None
+        may_have_waited = lock_state.cache_lock is not None
         if may_have_waited:
             cached = yield from self._read_if_key_has_changed()
             if cached is not None:
@@ -1049,7 +1051,7 @@ class CallLoader:
         lock, which leaves time for a change to be made before the run and undone during it.
         """
         has_default_key = bool(self.call.group)
-        if has_default_key and lock_state.hold is None:
+        if has_default_key and lock_state.cache_lock is None:
             return True
         return self._keys.scheme.is_unchanged(self.call)
 

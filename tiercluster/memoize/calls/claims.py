@@ -422,7 +422,7 @@ def store(
         yield from _store_small(entries, ttl_s, cost_s)
         return
 
-    version = yield from api.store_large_once(
+    version = yield from api.store_large_if(
         Mode.CAS, claim.encoded_key, data, flags, ttl_s, expected=claim.version, attachment=record
     )
     claim.state = State.STORED if version else State.REJECTED

@@ -167,7 +167,7 @@ class Explainer:
         """Return the stored variants of a call by their encoded keys, newest first."""
         encoded_key = self._api.space.encode_key(call.key)
         if not self._keys.scheme.has_variants:
-            entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+            entry = yield from self._api.read_entry(GetOp((encoded_key,), meta=True))
             return {encoded_key: entry} if entry else {}
 
         stored = yield from read_stored_variants(self._api, [encoded_key])
@@ -250,11 +250,11 @@ class Explainer:
 
     def _prefer_outage(self, explanation: Explanation) -> Procedure[Explanation]:
         """Replace an explanation with "unavailable" if a part of the cache is out of service."""
-        failed_parts = yield from self._api.store.hiding_parts()
-        if not failed_parts:
+        failed_components = yield from self._api.store.components_hiding_entries()
+        if not failed_components:
             return explanation
-        verb = "is" if len(failed_parts) == 1 else "are"
-        detail = f"{listed(failed_parts)} {verb} out of service, and may have the result"
+        verb = "is" if len(failed_components) == 1 else "are"
+        detail = f"{listed(failed_components)} {verb} out of service, and may have the result"
         return self.explanation("unavailable", detail, explanation.changed)
 
     def _explain_from_records(self, call: Call) -> Procedure[Explanation]:
@@ -277,8 +277,8 @@ class Explainer:
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
-        has_valid_tags = yield from self._api.tags.valid(
-            {0: record.tokens}, self._api.end_of_call()
+        has_valid_tags = yield from self._api.tags.filter_valid(
+            {0: record.tokens}, self._api.new_deadline()
         )
         if not has_valid_tags:
             return self.explanation("invalidated", "by one of its tags")

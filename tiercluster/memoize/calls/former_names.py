@@ -95,9 +95,9 @@ class FormerNames:
             if absent_keys:
                 yield DeleteOp(absent_keys)
 
-            other_tokens = Selection(self._catalog.copy_tokens_prefix, spared=self._copy_id)
+            other_tokens = Selection(self._catalog.copy_tokens_prefix, excluded=self._copy_id)
             delete = self._api.store.delete_selected(other_tokens.encode(), None)
-            yield from with_deadline(self._api.end_of_call(), delete)
+            yield from with_deadline(self._api.new_deadline(), delete)
 
         return self._names_owned_by_this_copy(entries)
 
@@ -109,7 +109,7 @@ class FormerNames:
         except TierclusterError as error:
             if self._is_in_project:
                 prefix = self._catalog.copy_tokens_prefix
-                delete = scans.sweep_of(self._api, prefix)
+                delete = scans.bulk_delete_of(self._api, prefix)
                 self._api.unconfirmed.add_pending_group(error, prefix, delete)
             raise
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
-from tiercluster.calls.gate import FAILURES, Kept
+from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS, DeferredResult
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
@@ -372,7 +372,7 @@ class CacheFill:
 
         payload, payload_flags = finish(metadata.trace)
         is_batch = len(self._calls) > 1
-        data, flags = self._api.entry(payload, payload_flags, metadata, is_bulk=is_batch)
+        data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
     def _build_writes(
@@ -436,7 +436,7 @@ class CacheFill:
         Returns:
             The outcome of each affected result, by the index of its call.
         """
-        is_outage = isinstance(error, FAILURES)
+        is_outage = isinstance(error, OUTAGE_ERRORS)
         outcomes = {}
         for encoded, write in zip(encoded_results, writes, strict=True):
             # A request can go to several nodes. Skip the results whose node did answer.
@@ -493,8 +493,8 @@ class _Writer(NamedTuple):
             write: The result. The client's circuit breaker keeps a copy, if it has room.
             on_done: Called once the result has been stored or given up.
         """
-        breaker = self.api.gate
-        is_in_outage = breaker.is_shut
+        breaker = self.api.circuit_breaker
+        is_in_outage = breaker.is_open
         is_worth_keeping = write.metadata.cost_s >= COSTLY_S or write.entry.flags & PERSISTENT
         if not (is_in_outage and is_worth_keeping and breaker.has_room(write.record.size_bytes)):
             return False
@@ -504,14 +504,14 @@ class _Writer(NamedTuple):
         except MemoryError:
             return False
 
-        deferred = Kept(
+        deferred = DeferredResult(
             size_bytes=write.record.size_bytes,
             cost_s=write.metadata.cost_s,
             store_id=write.entry.claim.store_id,
             store=partial(self._store_deferred, write._replace(entry=entry_copy), monotonic()),
             end=on_done,
         )
-        return breaker.keep(deferred)
+        return breaker.defer(deferred)
 
     def _store_deferred(self, write: _Write, deferred_at: float) -> Procedure[bool]:
         """Store a result after an outage for the rest of its TTL, and return whether that worked.

@@ -46,7 +46,7 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.stale_memos import check_memos
 from tiercluster.memoize.reach.messages import OWN_CHANGE
 from tiercluster.memoize.reach.random_draws import may_run
-from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
+from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
 
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
@@ -453,7 +453,7 @@ def yield_to_event_loop() -> Procedure[None]:
     change what it reads.
     """
     if not switches.is_strict():
-        yield OwnTurn(0.0)
+        yield YieldToEventLoop(0.0)
 
 
 def complete_key(keys: FunctionKeys, call: Call) -> Procedure[Call]:

@@ -2,7 +2,7 @@
 
 Without it, all callers that miss the same key at the same time would run the function (a cache
 stampede). `get_or_set` and cached functions use it when they are given a ``lock``. The lock is an
-entry in the cache (`calls/holds.py`), so it works across processes and machines.
+entry in the cache (`calls/locks.py`), so it works across processes and machines.
 
     miss --> ask for the lock --granted--> read again; compute, store, release the lock
                ^     |
@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
-from tiercluster.calls.holds import MAX_HOLD_S, Hold
+from tiercluster.calls.locks import MAX_HOLD_S, CacheLock
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import AccessDenied, DeadlineExceeded, TierclusterError, Unavailable
@@ -82,7 +82,7 @@ _OVERDUE_WARNING = (
 
 _log = logging.getLogger("tiercluster")
 # The locks of the functions that are running in this thread or task, outermost first.
-_enclosing_holds: ContextVar[tuple[Hold, ...]] = ContextVar("enclosing holds", default=())
+_enclosing_locks: ContextVar[tuple[CacheLock, ...]] = ContextVar("enclosing locks", default=())
 
 
 class Status(Enum):
@@ -132,13 +132,13 @@ class LockState:
     """The single-flight lock of a caller that computes a value. The default means "no lock".
 
     Attributes:
-        hold: The caller's latest attempt to get the lock, if any.
+        cache_lock: The caller's latest attempt to get the lock, if any.
         is_exclusive: The caller holds the lock, and a second read under the lock still missed.
         keys_to_keep_alive: The encoded keys of the tags' tokens and of the claim, without which the
             value cannot be cached. Each renewal of the lock reads them, so they are not evicted.
     """
 
-    hold: Hold | None = None
+    cache_lock: CacheLock | None = None
     is_exclusive: bool = False
     keys_to_keep_alive: list[bytes] = field(default_factory=list)
 
@@ -160,7 +160,7 @@ class LockState:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
-        read = api.tags.metadata_of_ids(distinct_ids, base, api.persists(base.persist))
+        read = api.tags.add_tokens_by_id(distinct_ids, base, api.persists(base.persist))
         combined = yield from api.best_effort(with_one_timeout(read), fallback=None)
         if combined is None:
             return None
@@ -174,23 +174,23 @@ class LockState:
 
     @contextmanager
     def while_function_runs(self) -> Iterator[None]:
-        """Record our lock in `_enclosing_holds` while the function runs.
+        """Record our lock in `_enclosing_locks` while the function runs.
 
         If the function asks for the same key again, the inner call can then see that it would be
         waiting for itself.
         """
-        outer = _enclosing_holds.get()
-        token = _enclosing_holds.set((*outer, self.hold) if self.hold else outer)
+        outer = _enclosing_locks.get()
+        token = _enclosing_locks.set((*outer, self.cache_lock) if self.cache_lock else outer)
         try:
             yield
         finally:
             with suppress(ValueError):  # an abandoned task is closed in another context
-                _enclosing_holds.reset(token)
+                _enclosing_locks.reset(token)
 
     def give_up(self) -> None:
         """Give up the lock once a value kept through an outage has been stored or dropped."""
-        if self.hold is not None:
-            self.hold.give_up()
+        if self.cache_lock is not None:
+            self.cache_lock.give_up()
 
     def store_with_retries(
         self, api: Api, store: Callable[[], Procedure[T]], compute_time_s: float
@@ -200,25 +200,27 @@ class LockState:
         Otherwise each of them would compute the value again. ``store`` must not overwrite a newer
         value if it is run again.
         """
-        others_may_be_waiting = self.is_exclusive and self.hold is not None and self.hold.is_renewed
+        others_may_be_waiting = (
+            self.is_exclusive and self.cache_lock is not None and self.cache_lock.is_renewed
+        )
         if others_may_be_waiting:
             # Once retrying has taken as long as the computation did, recomputing is quicker.
             retry_period_s = min(compute_time_s, MAX_RETRY_PERIOD_S)
         else:
             retry_period_s = 0.0
 
-        circuit_breaker = api.gate
+        circuit_breaker = api.circuit_breaker
         deadline = None  # the retry period starts at the first failure
         while True:
             try:
                 return (yield from store())
             except (Unavailable, DeadlineExceeded) as error:
-                circuit_breaker.note(error)
+                circuit_breaker.record_error(error)
                 if deadline is None:
                     deadline = monotonic() + retry_period_s
 
                 is_out_of_time = monotonic() + STORE_RETRY_INTERVAL_S > deadline
-                if is_out_of_time or api.is_closed or circuit_breaker.is_shut:
+                if is_out_of_time or api.is_closed or circuit_breaker.is_open:
                     raise
 
             yield Pause(STORE_RETRY_INTERVAL_S)
@@ -241,10 +243,12 @@ class SingleFlightLock:
         """How long the lock may be held in all."""
         return MAX_HOLD_S if self.is_renewed else self.ttl_s
 
-    def new_attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, LockState]:
-        """Prepare one attempt to lock a key. Nothing is sent until the `Hold` is acquired."""
-        hold = Hold(api.holds, lock_name(api, encoded_key), self.ttl_s, is_renewed=self.is_renewed)
-        return hold, LockState(hold, keys_to_keep_alive=hold.relies_on)
+    def new_attempt(self, api: Api, encoded_key: bytes) -> tuple[CacheLock, LockState]:
+        """Prepare one attempt to lock a key. Nothing is sent until the `CacheLock` is acquired."""
+        cache_lock = CacheLock(
+            api.locks, lock_name(api, encoded_key), self.ttl_s, is_renewed=self.is_renewed
+        )
+        return cache_lock, LockState(cache_lock, keys_to_keep_alive=cache_lock.relies_on)
 
 
 RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, is_renewed=True)
@@ -267,7 +271,7 @@ def get_or_set(
         ValueError: The ``lock`` is invalid.
     """
     loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
-    return (yield from api.gate.guarded(_get_or_load(loader, single_flight_lock(lock))))
+    return (yield from api.circuit_breaker.guard(_get_or_load(loader, single_flight_lock(lock))))
 
 
 def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedure[Any]:
@@ -288,7 +292,7 @@ def first_read_deadline(api: Api) -> float:
     answering. `load_missing` then computes at once, instead of losing more time on the lock.
     Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn.
     """
-    return api.end_of_call() if api.options.swallows else inf
+    return api.new_deadline() if api.options.misses_on_error else inf
 
 
 class ValueLoader:
@@ -413,8 +417,8 @@ class SingleFlight:
 
         while self._remaining_wait_s() > 0:
             if self._lock_looks_free:
-                hold, lock_state = self._lock.new_attempt(self._api, self._encoded_key)
-                outcome = yield from self._try_to_lock_and_load(hold, lock_state)
+                cache_lock, lock_state = self._lock.new_attempt(self._api, self._encoded_key)
+                outcome = yield from self._try_to_lock_and_load(cache_lock, lock_state)
                 if outcome is not None:
                     return outcome
 
@@ -497,7 +501,9 @@ class SingleFlight:
             self._overdue_lock_version = self._lock_version
             _log.warning(_OVERDUE_WARNING, lock_ttl_s)
 
-    def _try_to_lock_and_load(self, hold: Hold, lock_state: LockState) -> Procedure[Outcome | None]:
+    def _try_to_lock_and_load(
+        self, cache_lock: CacheLock, lock_state: LockState
+    ) -> Procedure[Outcome | None]:
         """Ask for the lock once, and load the value if it is granted.
 
         Returns:
@@ -506,15 +512,17 @@ class SingleFlight:
         """
         outcome = None
         try:
-            is_granted = yield from self._tolerating_outage(hold.acquire())
+            is_granted = yield from self._tolerating_outage(cache_lock.acquire())
             if is_granted:
-                outcome = yield from self._load_under_lock(hold, lock_state)
+                outcome = yield from self._load_under_lock(cache_lock, lock_state)
             return outcome
         finally:
-            if outcome is None or not _must_stay_locked(hold, outcome):
-                hold.give_up()
+            if outcome is None or not _must_stay_locked(cache_lock, outcome):
+                cache_lock.give_up()
 
-    def _load_under_lock(self, hold: Hold, lock_state: LockState) -> Procedure[Outcome | None]:
+    def _load_under_lock(
+        self, cache_lock: CacheLock, lock_state: LockState
+    ) -> Procedure[Outcome | None]:
         """Read the key again, compute the value if it is still missing, and release the lock.
 
         Return None if a lock of fixed duration has expired before the computation could begin.
@@ -523,10 +531,10 @@ class SingleFlight:
             # The previous holder may have stored the value after our miss.
             cached = yield from self._loader.read()
             if cached is not None:
-                yield from self._release(hold)
+                yield from self._release(cache_lock)
                 return Outcome(cached.value, Status.ALREADY_CACHED)
-            if _has_fixed_lock_expired(hold):
-                yield from self._release(hold)
+            if _has_fixed_lock_expired(cache_lock):
+                yield from self._release(cache_lock)
                 return None
 
             lock_state = replace(lock_state, is_exclusive=True)
@@ -537,13 +545,13 @@ class SingleFlight:
         except BaseException as error:
             # A cancellation, or an error before the computation, is not the function's fault.
             has_function_failed = isinstance(error, Exception) and lock_state.is_exclusive
-            yield from self._release(hold, leave_failure_marker=has_function_failed)
+            yield from self._release(cache_lock, leave_failure_marker=has_function_failed)
             raise
 
-        if _must_stay_locked(hold, outcome):
-            hold.let_expire()
+        if _must_stay_locked(cache_lock, outcome):
+            cache_lock.let_expire()
         else:
-            yield from self._release(hold, leave_failure_marker=not is_cacheable)
+            yield from self._release(cache_lock, leave_failure_marker=not is_cacheable)
         return outcome
 
     def _is_cacheable(self, status: Status) -> Procedure[bool]:
@@ -558,7 +566,9 @@ class SingleFlight:
             return (yield from self._loader.can_prepare())
         return status is not Status.NOT_STORED
 
-    def _release(self, hold: Hold, *, leave_failure_marker: bool = False) -> Procedure[None]:
+    def _release(
+        self, cache_lock: CacheLock, *, leave_failure_marker: bool = False
+    ) -> Procedure[None]:
         """Release the lock, and log a warning if it was lost while the function ran.
 
         Cluster errors are ignored, so that they cannot replace the function's result or exception.
@@ -567,37 +577,44 @@ class SingleFlight:
         deadline = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
             if leave_failure_marker:
-                marking = mark_failure(self._api, self._encoded_key, hold, FAILURE_MARKER_TTL_S)
+                marking = mark_failure(
+                    self._api, self._encoded_key, cache_lock, FAILURE_MARKER_TTL_S
+                )
                 yield from with_deadline(deadline, marking)
-            yield from with_deadline(deadline, hold.release())
+            yield from with_deadline(deadline, cache_lock.release())
 
-            if hold.is_renewed and hold.has_lapsed:
+            if cache_lock.is_renewed and cache_lock.has_lapsed:
                 error = TierclusterError(_LOCK_LOST_WARNING)
                 self._api.swallowed.note(error, "the value may have been computed twice")
 
 
 def _is_held_by_enclosing_call(lock_key: bytes) -> bool:
-    return any(hold.encoded_key == lock_key and hold.is_held for hold in _enclosing_holds.get())
+    return any(
+        cache_lock.encoded_key == lock_key and cache_lock.is_held
+        for cache_lock in _enclosing_locks.get()
+    )
 
 
-def _has_fixed_lock_expired(hold: Hold) -> bool:
-    return not hold.is_renewed and monotonic() >= hold.asked_at + hold.ttl_s
+def _has_fixed_lock_expired(cache_lock: CacheLock) -> bool:
+    return not cache_lock.is_renewed and monotonic() >= cache_lock.asked_at + cache_lock.ttl_s
 
 
-def _must_stay_locked(hold: Hold, outcome: Outcome) -> bool:
+def _must_stay_locked(cache_lock: CacheLock, outcome: Outcome) -> bool:
     """Return whether to keep the lock, because the value will be stored after an outage.
 
     The lock then stays until `LockState.give_up`, or until it expires. If it were released earlier,
     a waiting caller would compute the value again.
     """
-    return outcome.status is Status.DEFERRED and hold.is_renewed
+    return outcome.status is Status.DEFERRED and cache_lock.is_renewed
 
 
-def mark_failure(api: Api, encoded_key: bytes, hold: Hold, ttl_s: float) -> Procedure[None]:
+def mark_failure(
+    api: Api, encoded_key: bytes, cache_lock: CacheLock, ttl_s: float
+) -> Procedure[None]:
     """Leave a failure marker, which tells the callers that wait for this holder to compute."""
-    if hold.version:
-        name = _failure_marker_name(api, encoded_key, hold.version)
-        yield from Hold(api.holds, name, ttl_s, is_renewed=False).acquire()
+    if cache_lock.version:
+        name = _failure_marker_name(api, encoded_key, cache_lock.version)
+        yield from CacheLock(api.locks, name, ttl_s, is_renewed=False).acquire()
 
 
 def single_flight_lock(lock: bool | Duration | None) -> SingleFlightLock | None:

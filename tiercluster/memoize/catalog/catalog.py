@@ -288,7 +288,7 @@ class Catalog:
         record_keys: list[bytes] = []
         with suppress(TierclusterError):
             scan = scans.all_keys(self._catalog_api, records_prefix, MAX_TOMBSTONES)
-            record_keys = yield from with_deadline(self._api.end_of_call(), scan)
+            record_keys = yield from with_deadline(self._api.new_deadline(), scan)
 
         yield from scans.delete_prefix(self._catalog_api, records_prefix, on_keys)
         other_entries = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
@@ -479,7 +479,7 @@ def api_for(api: Api, namespace: bytes) -> Api:
 
     Invalidations of catalog entries must not take the room of real ones in that queue.
     """
-    return Api(api.options, Space(namespace), Swallowed(), api.holds)
+    return Api(api.options, Space(namespace), Swallowed(), api.locks)
 
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:

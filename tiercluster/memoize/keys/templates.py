@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.origins import VARIADIC, signature_of
 from tiercluster.memoize.reach.reach import fingerprint
-from tiercluster.operations.globs import escaped
+from tiercluster.operations.globs import escape_glob
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import encode_text
@@ -157,7 +157,7 @@ class KeyTemplate(Formatter):
     def pattern(self, suffix: str) -> KeyPattern | None:
         """Return a pattern that matches this template's keys; None if it would match others too."""
         # The glob covers what follows the head, with a star for each field.
-        glob = "".join(f"*{escaped(text)}" for text in self._literals[1:]) + escaped(suffix)
+        glob = "".join(f"*{escape_glob(text)}" for text in self._literals[1:]) + escape_glob(suffix)
         pattern = KeyPattern(
             encode_text(self.head), encode_text(glob), encode_text(self._separators)
         )

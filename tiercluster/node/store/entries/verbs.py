@@ -57,7 +57,7 @@ from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
-from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key
+from tiercluster.values.keys import UPLOADS, has_fallback_token, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
@@ -439,7 +439,11 @@ class Verbs:
         of_all = [NOT_STORED] * len(found)
         for at, old in enumerate(found):
             key = batch.keys[at]
-            if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
+            if (
+                old is None
+                and has_fallback_token(key)
+                and self._is_token_away(key, batch.slots[at], now)
+            ):
                 continue
             if args.is_fill and (old is _UNREAD or self.declines_fill(key, batch.slots[at])):
                 of_all[at] = UNSTORED

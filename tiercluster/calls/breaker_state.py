@@ -21,7 +21,7 @@ RELAPSE_S: Final = 10.0  # a failure of a call that began so soon after a probe 
 MAX_RELAPSE_COOLDOWN_S: Final = 300.0
 
 
-class State(Enum):
+class Phase(Enum):
     """Whether calls use the cluster (CLOSED), bypass it (OPEN), or bypass it during a probe."""
 
     CLOSED = auto()
@@ -30,7 +30,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Breaker:
+class BreakerState:
     """The immutable state of the circuit breaker that lets calls bypass a failed cluster.
 
     Each method handles one event and returns the next state.
@@ -42,34 +42,34 @@ class Breaker:
         first_cooldown_s: The time from ``opened_at`` to the first probe.
     """
 
-    state: State = State.CLOSED
+    phase: Phase = Phase.CLOSED
     opened_at: float = -inf
     closed_at: float = -inf
     probe_at: float = -inf
     first_cooldown_s: float = COOLDOWN_S
 
-    def call_failed(self, began: float, now: float) -> Breaker:
+    def call_failed(self, began: float, now: float) -> BreakerState:
         """Return the state after a request, sent at ``began``, has failed: usually OPEN.
 
         A cluster may pass every health probe and still fail the calls, as when its writes hang. So
         the wait for the first probe doubles if the breaker reopens soon after it has closed.
         """
-        if self.state is not State.CLOSED or began < self.closed_at:  # that outage is known
+        if self.phase is not Phase.CLOSED or began < self.closed_at:  # that outage is known
             return self
         cooldown_s = COOLDOWN_S
         if began < self.closed_at + RELAPSE_S:
             cooldown_s = min(2 * self.first_cooldown_s, MAX_RELAPSE_COOLDOWN_S)
-        return Breaker(State.OPEN, now, self.closed_at, now + cooldown_s, cooldown_s)
+        return BreakerState(Phase.OPEN, now, self.closed_at, now + cooldown_s, cooldown_s)
 
-    def probe_began(self) -> Breaker:
-        return replace(self, state=State.HALF_OPEN) if self.state is State.OPEN else self
+    def probe_began(self) -> BreakerState:
+        return replace(self, phase=Phase.HALF_OPEN) if self.phase is Phase.OPEN else self
 
-    def probe_failed(self, now: float) -> Breaker:
+    def probe_failed(self, now: float) -> BreakerState:
         cooldown_s = min(max(COOLDOWN_SHARE * (now - self.opened_at), COOLDOWN_S), MAX_COOLDOWN_S)
-        state = State.OPEN if self.state is State.HALF_OPEN else self.state
-        return replace(self, state=state, probe_at=now + cooldown_s)
+        phase = Phase.OPEN if self.phase is Phase.HALF_OPEN else self.phase
+        return replace(self, phase=phase, probe_at=now + cooldown_s)
 
-    def probe_passed(self, now: float) -> Breaker:
-        if self.state is not State.HALF_OPEN:
+    def probe_passed(self, now: float) -> BreakerState:
+        if self.phase is not Phase.HALF_OPEN:
             return self
-        return replace(self, state=State.CLOSED, closed_at=now)
+        return replace(self, phase=Phase.CLOSED, closed_at=now)

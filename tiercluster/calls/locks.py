@@ -9,7 +9,7 @@ from eviction. It is taken by ADD, renewed by TOUCH, and released by a delete of
       |                 v release has failed  | or the lock has expired
       '-----------> abandoned ----------------'
 
-A background thread (`LockKeeper` in `client/background.py`) runs the rounds, `Holds.tend`.
+A background thread (`LockKeeper` in `client/background.py`) runs the rounds, `LockRegistry.tend`.
 
 A lock can be lost like any other entry. So it saves work, but is no mutual exclusion.
 """
@@ -33,13 +33,13 @@ from tiercluster.values.serialization import ENVELOPE, claim_placeholder
 
 RENEW_S = 1.0  # between two rounds
 ROUND_S = 2.0  # the timeout for a round's renewals, and for its releases
-STALLS_PER_ROUND = 10  # how often a round may have to wait for the GIL; see `Holds.tend`
+STALLS_PER_ROUND = 10  # how often a round may have to wait for the GIL; see `LockRegistry.tend`
 MAX_SLACK_S = 60.0  # the most that such waits add to a round, and to the locks that it renews
 MAX_HOLD_S = CLAIM_S  # renewals end when the claim does, without which no result is stored
 MAX_ABANDONED = 10_000  # locks waiting to be released; further ones are left to expire
 
 
-class Hold:
+class CacheLock:
     """One attempt to get a lock. The caller's thread and the background thread share it.
 
     The caller must end a renewed hold on every path, with `release`, `give_up` or `let_expire`.
@@ -56,7 +56,9 @@ class Hold:
         asked_at: When the lock was first asked for, in monotonic seconds.
     """
 
-    def __init__(self, holds: Holds, encoded_key: bytes, ttl_s: float, *, is_renewed: bool) -> None:
+    def __init__(
+        self, holds: LockRegistry, encoded_key: bytes, ttl_s: float, *, is_renewed: bool
+    ) -> None:
         self._holds = holds
         self.encoded_key = encoded_key
         self.ttl_s = ttl_s
@@ -130,11 +132,11 @@ class Hold:
 
 
 # For each hold: the process that has it, and the monotonic time at which it is forgotten.
-_Tended = dict[Hold, tuple[tuple[int, int], float]]
-_Duty = Callable[[Sequence[Hold]], Procedure[None]]
+_Tended = dict[CacheLock, tuple[tuple[int, int], float]]
+_Duty = Callable[[Sequence[CacheLock]], Procedure[None]]
 
 
-class Holds:
+class LockRegistry:
     """The locks of one client that a background thread has to renew or release.
 
     While there are any, the client must run `tend` every RENEW_S. This class uses no mutex, so that
@@ -152,20 +154,20 @@ class Holds:
     def __bool__(self) -> bool:
         return bool(self._renewed or self._abandoned)
 
-    def start_renewing(self, hold: Hold) -> None:
+    def start_renewing(self, hold: CacheLock) -> None:
         self._renewed[hold] = process(), monotonic() + MAX_HOLD_S
         self._wake()
 
-    def stop_renewing(self, hold: Hold) -> None:
+    def stop_renewing(self, hold: CacheLock) -> None:
         self._renewed.pop(hold, None)
 
-    def release_later(self, hold: Hold) -> None:
+    def release_later(self, hold: CacheLock) -> None:
         """Queue the release of a lock that may be ours; with a long TTL it would stall others."""
         if len(self._abandoned) < MAX_ABANDONED:
             self._abandoned[hold] = process(), monotonic() + hold.ttl_s
             self._wake()
 
-    def tend(self, stall_s: float = 0.0) -> Procedure[None]:
+    def maintain(self, stall_s: float = 0.0) -> Procedure[None]:
         """Run one round: renew the held locks and release the abandoned ones, ignoring errors.
 
         Args:
@@ -180,7 +182,7 @@ class Holds:
         """Try once to release the abandoned locks, ignoring errors."""
         return _attend(self._release, self._abandoned, timeout_s)
 
-    def _release(self, holds: Sequence[Hold]) -> Procedure[None]:
+    def _release(self, holds: Sequence[CacheLock]) -> Procedure[None]:
         """Delete the locks that have our placeholders, whose versions we may never have learned."""
         yield (peek := PeekOp([hold.encoded_key for hold in holds], with_heads=True))
         for hold, head, version in zip(holds, peek.heads, peek.versions, strict=True):
@@ -195,7 +197,7 @@ def _attend(duty: _Duty, tended: _Tended, timeout_s: float) -> Procedure[None]:
             yield from with_deadline(monotonic() + timeout_s, _where_allowed(duty, holds))
 
 
-def _pruned(tended: _Tended) -> list[Hold]:
+def _pruned(tended: _Tended) -> list[CacheLock]:
     """Remove the holds whose time is over or that a fork has inherited, and return the rest."""
     for hold, (holder, until) in tended.copy().items():
         if holder != process() or monotonic() >= until:
@@ -203,7 +205,7 @@ def _pruned(tended: _Tended) -> list[Hold]:
     return list(tended.copy())
 
 
-def _renew(slack_s: float, holds: Sequence[Hold]) -> Procedure[None]:
+def _renew(slack_s: float, holds: Sequence[CacheLock]) -> Procedure[None]:
     """Restart the TTL of these locks, and retake those that were lost.
 
     A holder whose lock has lapsed may prolong that of its successor. That does no harm, since both
@@ -221,7 +223,7 @@ def _renew(slack_s: float, holds: Sequence[Hold]) -> Procedure[None]:
         yield GetOp(tuple(dict.fromkeys(encoded_keys)))
 
 
-def _where_allowed(duty: _Duty, holds: Sequence[Hold]) -> Procedure[None]:
+def _where_allowed(duty: _Duty, holds: Sequence[CacheLock]) -> Procedure[None]:
     """Renew or release these locks, by ``duty``, in all namespaces where the client still may.
 
     One forbidden namespace makes a node deny the whole request, so a denied request is repeated for
