@@ -43,21 +43,21 @@ _duration = metrics.get_meter("tiercluster", __version__).create_histogram(
 class Client(client.Client):
     """A `tiercluster.Client` that creates a span for each request. The API is the same."""
 
-    def _carry_out(self, step: Step) -> Any:
+    def _execute_step(self, step: Step) -> Any:
         if not isinstance(step, Operation):
-            return super()._carry_out(step)
+            return super()._execute_step(step)
         with _reported(step, self.namespace):
-            return super()._carry_out(step)
+            return super()._execute_step(step)
 
 
 class AsyncClient(async_client.AsyncClient):
     """A `tiercluster.AsyncClient` that creates a span for each request. The API is the same."""
 
-    async def _carry_out(self, step: Step) -> Any:
+    async def _execute_step(self, step: Step) -> Any:
         if not isinstance(step, Operation):
-            return await super()._carry_out(step)
+            return await super()._execute_step(step)
         with _reported(step, self.namespace):
-            return await super()._carry_out(step)
+            return await super()._execute_step(step)
 
 
 @contextmanager

@@ -12,8 +12,8 @@ C = TypeVar("C", bound=type)
 def shown_as(public: str) -> Callable[[C], C]:
     """Return a class decorator that makes error messages show the class name ``public``.
 
-    Python names a method by the class that defines it, as in "Handle.__init__() got an unexpected
-    keyword argument". Users do not know the internal base classes.
+    Python names a method by the class that defines it, as in "BaseClient.__init__() got an
+    unexpected keyword argument". Users do not know the internal base classes.
     """
 
     def rename(base: C) -> C:

@@ -1,11 +1,10 @@
-"""The blocking client for operators: tier map, decisions, status, faults and probes."""
+"""`Admin`, the blocking client with which operators inspect and change a cluster."""
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.last_copies import refuse_loss
@@ -42,11 +41,19 @@ from tiercluster.tiermap import (
     encode_command,
 )
 
-from .cluster import fetch_events, report_of
+from .cluster import decode_report, fetch_events
 
 STATUS_TIMEOUT_S = 1.0
-MAP_KEPT_S = 1.0  # how long `status_of` reuses a map, so that it does not fetch one per member
+MAP_MAX_AGE_S = 1.0  # how long `status_of` reuses a map, so that it does not fetch one per member
 MAX_MEMBERS_TRIED = 5  # for one proposal
+
+
+class _FetchedMap(NamedTuple):
+    """A tier map, with the ID of the node that sent it and the monotonic time of its arrival."""
+
+    tier_map: TierMap
+    sender: str
+    fetched_at: float
 
 
 class Admin:
@@ -57,11 +64,12 @@ class Admin:
     Args:
         nodes: Addresses of one or more nodes, as for `Client`.
         timeout: The time allowed for one call.
-        credentials: As for `Client`. Calls that change the cluster require the operator's.
+        credentials: As for `Client`. Calls that change the cluster require an operator's
+            credentials.
         proxy: A SOCKS5 proxy, as for `Client`.
     """
 
-    _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
+    _last_map: _FetchedMap | None = None
 
     def __init__(
         self,
@@ -70,12 +78,14 @@ class Admin:
         credentials: str | os.PathLike[str] | CurveKeys | None = None,
         proxy: str | None = None,
     ) -> None:
+        client_keys: CurveKeys | None = None
         if isinstance(credentials, CurveKeys):
-            curve: CurveKeys | None = credentials
-        else:
-            curve = load_client_keys(credentials) if credentials else None
+            client_keys = credentials
+        elif credentials:
+            client_keys = load_client_keys(credentials)
+
         self._timeout = check_timeout(timeout)
-        self._pool = Pool(seeds_of(nodes, proxy), curve)
+        self._pool = Pool(seeds_of(nodes, proxy), client_keys)
 
     def close(self) -> None:
         """Close all connections."""
@@ -89,15 +99,7 @@ class Admin:
 
     def hello(self) -> TierMap:
         """Fetch the current tier map from any node."""
-        return self._fetch_map()[0]
-
-    def _fetch_map(self) -> tuple[TierMap, str]:
-        """Return the current tier map, and the id of the member that sent it."""
-        newest = MapOp()
-        self._pool.call(newest, self._timeout)
-        assert newest.router is not None
-        self._kept = monotonic(), newest.router.tier_map
-        return newest.router.tier_map, newest.answered_by
+        return self._fetch_map().tier_map
 
     def propose(self, command: Command) -> Decided:
         """Propose a change to the tier map, and wait for the decision.
@@ -113,29 +115,35 @@ class Admin:
         Raises:
             NoQuorum: The change could not be committed.
             Refused: The change is unsafe. That includes a drain or a removal without ``force`` that
-                would lose the last copy of a costly value.
+                would lose the last copy of a value that was expensive to compute.
             UnknownRef: The command names a node or tier that does not exist.
         """
-        asked = Propose(encode_command(command))
-        if isinstance(command, RecoverVoters):  # no other member can do it
-            return _decided(self._request(command.node, Kind.PROPOSE, asked))
-        tier_map, first = self._fetch_map()
-        refuse_loss(command, tier_map, self.status_of)
-        until = monotonic() + self._timeout
-        others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
-        error: Unavailable | None = None
-        # The last member is asked again: the map that removes it may arrive before its answer.
-        for node in [first, *(others or [first])][:MAX_MEMBERS_TRIED]:
-            left = until - monotonic()
-            if left <= 0:
+        proposal = Propose(encode_command(command))
+        if isinstance(command, RecoverVoters):  # only the node that it names can carry this out
+            return _check_decision(self._request(command.node, Kind.PROPOSE, proposal))
+
+        current = self._fetch_map()
+        refuse_loss(command, current.tier_map, self.status_of)
+        return self._propose_to_any(_nodes_to_ask(current), proposal)
+
+    def _propose_to_any(self, nodes: list[str], proposal: Propose) -> Decided:
+        """Send a proposal to each node in turn, until one returns a decision or time runs out."""
+        deadline = monotonic() + self._timeout
+        last_error: Unavailable | None = None
+        for node in nodes:
+            time_left_s = deadline - monotonic()
+            if time_left_s <= 0:
                 break
+
             try:
-                return _decided(self._request(node, Kind.PROPOSE, asked, left))
+                reply = self._request(node, Kind.PROPOSE, proposal, timeout=time_left_s)
+                return _check_decision(reply)
             except NoQuorum:
-                raise
-            except Unavailable as unavailable:
-                error = unavailable
-        raise error or DeadlineExceeded("no member reached a decision in time")
+                raise  # this concerns the whole cluster, so another node would fail too
+            except Unavailable as error:
+                last_error = error
+
+        raise last_error or DeadlineExceeded("no member reached a decision in time")
 
     def status_of(self, address: str) -> NodeStatus | None:
         """Fetch a node's status report.
@@ -147,14 +155,13 @@ class Admin:
             The report, or None if the node does not answer or is not in the map.
         """
         try:
-            at, tier_map = self._kept
-            if monotonic() > at + MAP_KEPT_S:
-                tier_map = self.hello()
-            node = next((m.id for m in tier_map.members if m.address == address), None)
+            node = self._find_node_at(address)
             if node is None:
                 return None
+
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
-            return decode_status(self._request(node, Kind.STATUS, StatusQuery(), timeout))
+            reply = self._request(node, Kind.STATUS, StatusQuery(), timeout)
+            return decode_status(reply)
         except (Unavailable, DeadlineExceeded):
             return None
 
@@ -183,7 +190,7 @@ class Admin:
         Args:
             since: Return the changes after this map version, as far as a node still retains them.
         """
-        return run(fetch_events(since), self._carry_out)
+        return run(fetch_events(since), self._execute_step)
 
     def fault(
         self, node: str, tier: str, kind: str, ms: float, rate: float, for_ms: float = 0.0
@@ -203,8 +210,9 @@ class Admin:
             Refused: The node was not started with ``--allow-faults``.
             UnknownRef: The node is not in the tier map.
         """
-        self._check_known(node)
-        self._request(node, Kind.FAULT, Fault(tier, kind, float(ms), float(rate), float(for_ms)))
+        self._require_member(node)
+        fault = Fault(tier=tier, kind=kind, ms=float(ms), rate=float(rate), for_ms=float(for_ms))
+        self._request(node, Kind.FAULT, fault)
 
     def probe(self, node: str, tier: str) -> dict[str, Any]:
         """Probe a tier now, and return the node's report.
@@ -216,8 +224,8 @@ class Admin:
         Raises:
             UnknownRef: The node is not in the tier map.
         """
-        self._check_known(node)
-        return report_of(self._request(node, Kind.PROBE, Probe(tier)))
+        self._require_member(node)
+        return decode_report(self._request(node, Kind.PROBE, Probe(tier)))
 
     def watch(self, version: int, timeout: Duration) -> TierMap:
         """Wait for the tier map to change.
@@ -229,35 +237,78 @@ class Admin:
         Returns:
             The newest known map, even if the wait timed out.
         """
-        until = monotonic() + duration_argument("timeout", timeout)
+        deadline = monotonic() + duration_argument("timeout", timeout)
         tier_map = self.hello()
         if tier_map.version > version:
             return tier_map
-        router = self._pool.wait_for_map(version, until)
+
+        router = self._pool.wait_for_map(version, deadline)
         return router.tier_map if router else tier_map
 
-    def _check_known(self, node: str) -> None:
+    def _fetch_map(self) -> _FetchedMap:
+        """Fetch the current tier map from any node, and remember it."""
+        request = MapOp()
+        self._pool.call(request, self._timeout)
+        assert request.router is not None
+
+        fetched = _FetchedMap(
+            request.router.tier_map, sender=request.answered_by, fetched_at=monotonic()
+        )
+        self._last_map = fetched
+        return fetched
+
+    def _find_node_at(self, address: str) -> str | None:
+        """Return the ID of the node at an address, using the last tier map if that is recent."""
+        recent = self._last_map
+        if recent is None or monotonic() > recent.fetched_at + MAP_MAX_AGE_S:
+            tier_map = self.hello()
+        else:
+            tier_map = recent.tier_map
+
+        for member in tier_map.members:
+            if member.address == address:
+                return member.id
+        return None
+
+    def _require_member(self, node: str) -> None:
         member = self.hello().member(node)
         if member is None or member.state is NodeState.LEFT:
             raise UnknownRef(f"no node {node} in the map")
 
-    def _carry_out(self, step: Step) -> None:
+    def _execute_step(self, step: Step) -> None:
         assert isinstance(step, Operation)
         self._pool.call(step, self._timeout)
 
     def _request(
         self, node: str, kind: Kind, fields: Fields, timeout: float | None = None
     ) -> Result:
+        """Send a request to one particular node, and return its reply."""
         operation = NodeOp(kind, node, fields)
         self._pool.call(operation, timeout or self._timeout)
         assert operation.result is not None
         return operation.result
 
 
-def _decided(result: Result) -> Decided:
-    assert isinstance(result, Decided)
-    if result.code == OutcomeCode.REFUSED:
-        raise Refused(result.reason)
-    if result.code == OutcomeCode.UNKNOWN:
-        raise UnknownRef(result.reason)
-    return result
+def _nodes_to_ask(fetched: _FetchedMap) -> list[str]:
+    """Return the nodes to send a proposal to, starting with the one that just sent us the map."""
+    fallback_nodes = [
+        member.id
+        for member in fetched.tier_map.members
+        if member.state is NodeState.UP and member.id != fetched.sender
+    ]
+    if not fallback_nodes:
+        # Ask the only node twice. If the proposal removes that node, the new map may arrive before
+        # the reply, and make the first request fail.
+        fallback_nodes = [fetched.sender]
+
+    return [fetched.sender, *fallback_nodes][:MAX_MEMBERS_TRIED]
+
+
+def _check_decision(reply: Result) -> Decided:
+    """Return the decision on a proposal, or raise an error if the proposal was rejected."""
+    assert isinstance(reply, Decided)
+    if reply.code == OutcomeCode.REFUSED:
+        raise Refused(reply.reason)
+    if reply.code == OutcomeCode.UNKNOWN:
+        raise UnknownRef(reply.reason)
+    return reply

@@ -1,4 +1,7 @@
-"""The asyncio client: runs the same procedures as `client`, in the running event loop."""
+"""`AsyncClient`, the asyncio client for a cache.
+
+It runs the same procedures (generators of requests) as `Client`, but awaits each step.
+"""
 
 from __future__ import annotations
 
@@ -65,10 +68,10 @@ from tiercluster.operations.steps import (
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer, SerializerName
 
-from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
+from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
 from .files import AsyncFile
-from .functions import AsyncCachedFunction, decorated
-from .setup import Handle
+from .functions import AsyncCachedFunction, wrap_function
+from .setup import BaseClient
 
 if TYPE_CHECKING:
     from tiercluster.cluster.session.event_loop import Loops
@@ -83,7 +86,7 @@ P = ParamSpec("P")
 _log = logging.getLogger("tiercluster")
 
 
-class AsyncClient(Handle[AsyncConnection]):
+class AsyncClient(BaseClient[AsyncConnection]):
     """An asyncio client for a cluster, safe to share between tasks.
 
     It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
@@ -96,7 +99,7 @@ class AsyncClient(Handle[AsyncConnection]):
     def _connect(self) -> AsyncConnection:
         return self._store.connect_async()
 
-    def _for_event_loops(self) -> Self:
+    def _as_async_client(self) -> Self:
         return self
 
     async def aclose(self) -> None:
@@ -104,10 +107,12 @@ class AsyncClient(Handle[AsyncConnection]):
 
         Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds.
         """
-        event_tasks, self._event_tasks = self._event_tasks, ()
+        event_tasks = self._event_tasks
+        self._event_tasks = ()
         for task in event_tasks:
             task.cancel()
         await asyncio.gather(*event_tasks, return_exceptions=True)
+
         await self._run(self._close())
 
     async def close(self) -> None:
@@ -124,30 +129,31 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if the key does not exist. See `Client.get`."""
-        return await self._run_or_miss(self._api.get(key, default), default)
+        return await self._run_with_fallback(self._api.get(key, default), default)
 
     async def gets(self, key: Key) -> Item[Any] | None:
         """Return the value of a key with its version, remaining TTL and location.
 
         See `Client.gets`.
         """
-        return await self._run_or_miss(self._api.gets(key), None)
+        return await self._run_with_fallback(self._api.gets(key), fallback=None)
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return the values of several keys, with one request per node. See `Client.get_many`."""
-        found: dict[Any, Any] = {}
-        return await self._run_or_miss(self._api.get_many(keys, found), found)
+        # `get_many` fills this dict as it goes, so a failure still leaves the values read so far.
+        values: dict[Any, Any] = {}
+        return await self._run_with_fallback(self._api.get_many(keys, values), fallback=values)
 
     async def exists(self, key: Key) -> bool:
         """Return whether a key exists. See `Client.exists`."""
-        return await self._run_or_miss(self._api.exists(key), fallback=False)
+        return await self._run_with_fallback(self._api.exists(key), fallback=False)
 
     def __contains__(self, key: Never) -> Never:
         raise TypeError("`in` cannot be awaited: use `await client.exists(key)`")
 
     async def ttl(self, key: Key) -> float | None:
         """Return the remaining time to live of a key. See `Client.ttl`."""
-        return await self._run_or_miss(self._api.ttl(key), None)
+        return await self._run_with_fallback(self._api.ttl(key), fallback=None)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -162,7 +168,8 @@ class AsyncClient(Handle[AsyncConnection]):
         persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key. See `Client.set`."""
-        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)  # noqa: FBT003 - hot path
+        procedure = self._api.set(key, value, ttl, tags, cost, persist)
+        return await self._run_with_fallback(procedure, fallback=False)
 
     async def set_many(
         self,
@@ -173,25 +180,24 @@ class AsyncClient(Handle[AsyncConnection]):
         persist: bool | None = None,
     ) -> list[Any]:
         """Store several values. The call is not atomic. See `Client.set_many`."""
-        return await self._run_or_miss(
-            self._api.set_many(mapping, ttl, tags, persist), list(mapping)
-        )
+        procedure = self._api.set_many(mapping, ttl, tags, persist)
+        return await self._run_with_fallback(procedure, fallback=list(mapping))
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key. See `Client.delete`."""
-        return await self._run_or_miss(self._api.delete(key, version), fallback=False)
+        return await self._run_with_fallback(self._api.delete(key, version), fallback=False)
 
     async def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys. See `Client.delete_many`."""
-        return await self._run_or_miss(self._api.delete_many(keys), 0)
+        return await self._run_with_fallback(self._api.delete_many(keys), fallback=0)
 
     async def invalidate_tag(self, tag: Key) -> int:
         """Invalidate every value that was stored with a tag. See `Client.invalidate_tag`."""
-        return await self._run_or_miss(self._api.tags.invalidate(tag), 0)
+        return await self._run_with_fallback(self._api.tags.invalidate(tag), fallback=0)
 
     async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live for a key, without changing its value. See `Client.touch`."""
-        return await self._run_or_miss(self._api.touch(key, ttl), fallback=False)
+        return await self._run_with_fallback(self._api.touch(key, ttl), fallback=False)
 
     async def open(
         self,
@@ -207,12 +213,11 @@ class AsyncClient(Handle[AsyncConnection]):
 
         Use it as ``async with await cache.open(key) as file``. See `Client.open`.
         """
-        opened = await self._run(
-            open_file(self._api, key, mode, ttl, tags, size=size, persist=persist)
-        )
-        return AsyncFile(self._run, opened)
+        procedure = open_file(self._api, key, mode, ttl, tags, size=size, persist=persist)
+        stream = await self._run(procedure)
+        return AsyncFile(self._run, stream)
 
-    # --- atomic operations: they always raise ---------------------------------------------------
+    # --- atomic operations, which raise cluster failures whatever ``on_error`` is ---------------
 
     async def add(
         self,
@@ -311,15 +316,15 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys that start with a prefix. See `Client.delete_prefix`."""
-        return await self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
+        return await self._run_with_fallback(scans.delete_prefix(self._api, prefix), fallback=0)
 
     async def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern. See `Client.delete_pattern`."""
-        return await self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
+        return await self._run_with_fallback(scans.delete_pattern(self._api, pattern), fallback=0)
 
     async def clear(self) -> int:
         """Delete all keys of this client's namespace. See `Client.clear`."""
-        return await self._run_or_miss(catalog.delete_namespace(self._api), 0)
+        return await self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
 
@@ -361,7 +366,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
         See `Client.cached`.
         """
-        bare, ttl = function_and_ttl(first, ttl)
+        function, ttl = function_and_ttl(first, ttl)
         caching = Caching(
             ttl=ttl,
             key=key,
@@ -380,8 +385,11 @@ class AsyncClient(Handle[AsyncConnection]):
             serializer=serializer,
             previews=previews,
         )
-        decorate = partial(decorated, AsyncCachedFunction, self, caching)
-        return decorate if bare is None else decorate(bare)
+
+        decorator = partial(wrap_function, AsyncCachedFunction, self, caching)
+        if function is None:  # used with parentheses, as in ``@cache.cached(ttl=60)``
+            return decorator
+        return decorator(function)
 
     @overload
     def batched(
@@ -400,20 +408,23 @@ class AsyncClient(Handle[AsyncConnection]):
         progress: bool = False,
         **options: Any,
     ) -> Any:
-        """Return a decorator for a coroutine function of a list, which caches each item's result.
+        """Return a decorator for a coroutine function that processes a list, to cache each result.
 
         See `Client.batched`.
         """
         caching = batch_caching(function, batch_size, progress, options)
-        decorate = partial(decorated, AsyncCachedFunction, self, caching)
-        return decorate if function is None else decorate(function)
+
+        decorator = partial(wrap_function, AsyncCachedFunction, self, caching)
+        if function is None:  # used with parentheses, as in ``@cache.batched(batch_size=64)``
+            return decorator
+        return decorator(function)
 
     async def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.
 
-        The largest comes first, and the list prints as a table.
+        The functions are sorted by size, largest first. The list prints as a table.
         """
-        return await self._run(self._functions())
+        return await self._run(self._list_functions())
 
     # --- the cluster ----------------------------------------------------------------------------
 
@@ -425,15 +436,15 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def explain(self, key: Key) -> Placement:
         """Return which nodes and tiers are responsible for a key, and why. See `Client.explain`."""
-        return await self._run(self._cluster_calls("explain()").explain(key))
+        return await self._run(self._require_cluster("explain()").explain(key))
 
     async def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every node."""
-        return await self._run(self._cluster_calls("tiers()").tiers())
+        return await self._run(self._require_cluster("tiers()").tiers())
 
     async def stats(self) -> Stats:
         """Return the counters of this client, including those of its `namespaced` clients."""
-        return self._stats()
+        return self._collect_stats()
 
     async def on_event(self, callback: Callable[[Event], object]) -> None:
         """Subscribe to changes of the tier map, such as failovers, until the client is closed.
@@ -441,83 +452,97 @@ class AsyncClient(Handle[AsyncConnection]):
         ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
         See `Client.on_event`.
         """
-        cluster = self._cluster_calls("on_event()")
-        since = await self._run(cluster.map_version())
-        task = asyncio.create_task(self._follow(cluster, callback, since))
+        cluster = self._require_cluster("on_event()")
+        current_version = await self._run(cluster.map_version())
+        task = asyncio.create_task(self._follow_events(cluster, callback, since=current_version))
         self._event_tasks = (*self._event_tasks, task)
 
-    async def _follow(
+    async def _follow_events(
         self, cluster: ClusterCalls, callback: Callable[[Event], object], since: int
     ) -> None:
-        seen = -1
+        """Pass each cluster event after map version ``since`` to ``callback``, until cancelled."""
+        caught_up_with: int | None = None  # the map version for which no events are outstanding
         while True:
             try:
-                known = cast("Loops", self._connection).own().known_version()
-                if known != seen:
-                    events = await run_async(cluster.events(since), self._send)
-                    since = max([since, *(event.version for event in events)])
-                    # Ask again until nothing new comes: the member asked may be behind.
-                    seen = known if not events else -1
+                map_version = self._known_map_version()
+                if map_version != caught_up_with:
+                    events = await run_async(cluster.events(since), self._execute_unguarded)
+                    # The node that answered may be lagging, so ask again until nothing new comes.
+                    caught_up_with = None if events else map_version
                     for event in events:
-                        await _deliver(callback, event)
-                await asyncio.sleep(EVENTS_POLL_S)
+                        since = max(since, event.version)
+                        await _call_event_callback(callback, event)
+
+                await asyncio.sleep(EVENTS_POLL_INTERVAL_S)
             except TierclusterError as error:
                 _log.info("following events: %s: %s", type(error).__name__, error)
-                await asyncio.sleep(EVENTS_AGAIN_S)
+                await asyncio.sleep(EVENTS_RETRY_DELAY_S)
+
+    def _known_map_version(self) -> int:
+        """Return the newest version of the tier map that this event loop's connection has seen."""
+        connections_by_loop = cast("Loops", self._connection)
+        return connections_by_loop.own().known_version()
 
     # --- running procedures ---------------------------------------------------------------------
 
-    async def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
+    async def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
         return await self._run(self._api.or_miss(procedure, fallback))
 
     async def _run(self, procedure: Procedure[T]) -> T:
-        return await run_async(procedure, self._carry_out)
+        return await run_async(procedure, self._execute_step)
 
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
-        return run_async(procedure, self._carry_out, resume, Compute)
+        return run_async(procedure, self._execute_step, resume, Compute)
 
-    async def _carry_out(self, step: Step) -> Any:
+    async def _execute_step(self, step: Step) -> Any:
+        """Perform one step of a cache call, without blocking the event loop on I/O."""
         match step:
             case Operation():
+                # Unless the request says how long to wait for unreachable nodes, on_error decides.
                 if not step.patience:
                     step.patience = self._patience
+
                 timeout = self._options.timeout
                 if not self._pending_invalidations:
                     return await self._connection.call(step, timeout)
-                return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
-            case YieldToEventLoop():
+
+                # Some deletes have failed and await a retry. Hide their stale values.
+                guarded_request = self._api.unconfirmed.guarded(step, timeout)
+                return await run_async(guarded_request, self._execute_unguarded)
+            case YieldToEventLoop():  # slow work follows, so let the loop's other tasks run first
                 return await take_turn()
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
-            case ChannelWork(function):
-                return await _in_own_thread(function)
+            case ChannelWork(function):  # a network transfer, which must not wait in a thread pool
+                return await _run_in_new_thread(function)
             case FileWork(function):
                 return await in_thread(self._connection.file_threads(), function)
-            case Compute(function):
-                return await _awaited(function())
+            case Compute(function):  # the user's function, which may be async
+                return await _await_if_needed(function())
 
-    async def _send(self, step: Step) -> Any:
+    async def _execute_unguarded(self, step: Step) -> Any:
+        """Perform a step without checking it against the deletes that await a retry."""
         if isinstance(step, Operation):
             return await self._connection.call(step, self._options.timeout)
-        return await self._carry_out(step)
+        return await self._execute_step(step)
 
 
-async def _in_own_thread(function: Callable[[], T]) -> T | None:
-    own = ThreadPoolExecutor(1, "tiercluster-channels")
+async def _run_in_new_thread(function: Callable[[], T]) -> T | None:
+    executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="tiercluster-channels")
     try:
-        return await in_thread(own, function)
+        return await in_thread(executor, function)
     finally:
-        own.shutdown(wait=False)
+        executor.shutdown(wait=False)
 
 
-async def _awaited(value: Any) -> Any:
+async def _await_if_needed(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
-    """Call the callback. If it fails, the error is logged and the next event is still delivered."""
+async def _call_event_callback(callback: Callable[[Event], object], event: Event) -> None:
+    """Call the user's callback, and log any exception so that later events are still delivered."""
     try:
-        await _awaited(callback(event))
+        await _await_if_needed(callback(event))
     except Exception:  # noqa: BLE001 - the user's own error, logged
         _log.exception("an on_event callback failed")

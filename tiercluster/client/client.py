@@ -1,4 +1,8 @@
-"""The blocking client: runs the procedures of `calls` on a connection to its store."""
+"""`Client`, the blocking client for a cache.
+
+The logic of each call is a *procedure* in the package `calls`: a generator that yields the requests
+to send, and does no I/O itself. This client sends those requests and waits for the replies.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +66,8 @@ from tiercluster.values.serialization import (
 )
 
 from .files import as_file
-from .functions import AsyncCachedFunction, CachedFunction, Decorator, decorated
-from .setup import Handle, connection_of, twin_of
+from .functions import AsyncCachedFunction, CachedFunction, Decorator, wrap_function
+from .setup import BaseClient, clone_client, connection_of
 
 if TYPE_CHECKING:
     from tiercluster.tiermap import Event
@@ -74,7 +78,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-class Client(Handle[Connection]):
+class Client(BaseClient[Connection]):
     """A blocking client for a cluster, safe to share between threads and across forks.
 
     The client connects on its first call. It routes each request to the node that owns the key, and
@@ -83,7 +87,7 @@ class Client(Handle[Connection]):
 
     A cache key is a ``str`` or ``bytes`` of 1 to 1,024 bytes; any other key raises `InvalidKey`.
     Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
-    `TierclusterError`, unless ``on_error`` has it compute, or miss, instead.
+    `TierclusterError`. Use ``on_error`` to fall back to computing, or to a miss, instead.
 
     A duration is a number of seconds, a ``timedelta``, or a string such as ``"10m"`` or ``"7d"``. A
     size is a number of bytes, or a string such as ``"2G"``.
@@ -92,55 +96,59 @@ class Client(Handle[Connection]):
         nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
             reachable node is enough; the client discovers the others.
         namespace: Keeps this client's keys separate from those of other namespaces.
-        default_ttl: Time to live for writes that specify none. None never expires.
+        default_ttl: The time to live for writes that do not specify one. With None, such values
+            never expire.
         serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
-        timeout: How long one call may wait for the cluster without progress, including all
-            retries. Bytes that are under way are progress, and a far cluster gets about six round
-            trips more. Serialization does not count.
+        timeout: How long one call may wait for the cluster without making progress, including all
+            retries. Transferring data counts as progress, and time spent on serialization is not
+            included. For a distant cluster, about six round trips are added.
         on_error: What to do when the cluster fails. With ``"compute"``, cached functions and
             `get_or_set` run without the cache, and all other calls raise the error. With
-            ``"raise"``, all calls raise, after waiting out their ``timeout`` for nodes to return.
+            ``"raise"``, all calls wait up to ``timeout`` for nodes to return, and then raise.
             ``"miss"`` is like ``"compute"``, but reads return their default and writes return
-            False; a failed delete or overwrite is retried in the background, as a delete, until it
-            is confirmed. With ``"miss"``, only cached functions and `get_or_set` wait beyond
-            ``timeout`` for a busy disk, and other calls give up on a large value that moves by
-            less than 1 MiB per ``timeout``.
-        disk_cache: A directory on a local disk, in which to keep copies of the values above 4 MiB
-            that are read. Later reads ask the cluster only whether the copy is current, and map it.
-            All processes of a user can share the directory. If it fails, reads go to the cluster.
-        disk_cache_size: The most that those copies may take, in bytes or as a string.
-        persist: Whether values survive a crash of all their nodes, unless a call or a cached
-            function says otherwise. With None, large values do, and those that took a second or
-            more to compute.
+            False. If a delete or an overwrite fails, the client keeps trying to delete the key in
+            the background. With ``"miss"``, only cached functions and `get_or_set` wait longer than
+            ``timeout`` for a busy disk. Other calls also give up on a large value if less than
+            1 MiB of it is transferred per ``timeout``.
+        disk_cache: A directory on a local disk, in which to keep a copy of each value above 4 MiB
+            that is read. Later reads only ask the cluster whether the copy is current, and then
+            map it into memory. All processes of a user can share the directory. If the directory
+            cannot be used, reads go to the cluster.
+        disk_cache_size: The maximum total size of those copies, in bytes or as a string.
+        persist: Whether values survive a crash of all the nodes that store them. A call or a cached
+            function can override this. With None, values are persistent if they are large, or took
+            a second or more to compute.
         credentials: The token that ``tiercluster keygen --client NAME --token`` prints, or that
-            client's directory. An empty string counts as none.
-        hmac_key: A secret of at least 16 bytes; by default that in ``TIERCLUSTER_HMAC_KEY``, or
-            else in the token of ``credentials``. With it, cached functions store as signed pickles
-            the results that ``"cbor"`` cannot. Whoever has it can run code in their callers. Of a
-            list, the first signs and all are accepted.
+            client's directory. An empty string is the same as None.
+        hmac_key: A secret of at least 16 bytes. It defaults to ``TIERCLUSTER_HMAC_KEY``, or else to
+            the secret in the ``credentials`` token. With a secret, cached functions use signed
+            pickles for results that ``"cbor"`` cannot store. Anyone who has the secret can run code
+            in the processes that call those functions. If you pass a list, the first secret is used
+            for signing, and all are accepted when reading.
         proxy: A SOCKS5 proxy, as ``"socks5://host:port"``, that carries all connections and
-            resolves all names. ``ssh -D`` is one.
+            resolves all host names. ``ssh -D`` provides such a proxy.
 
     Raises:
         ValueError: An argument has an invalid value.
         TypeError: An argument has the wrong type.
     """
 
-    _watcher: EventWatcher | None = None
+    _event_watcher: EventWatcher | None = None
 
     def _connect(self) -> Connection:
         return self._store.connect()
 
-    def _for_event_loops(self) -> Handle[AsyncConnection]:
-        """Return an `AsyncClient` that shares this client's state.
+    def _as_async_client(self) -> BaseClient[AsyncConnection]:
+        """Return an `AsyncClient` that shares this client's options, counters and threads.
 
-        All such clients use one connection, which is closed with this client.
+        All the clients that this returns use one connection, which is closed with this client.
         """
         from .async_client import AsyncClient  # noqa: PLC0415 - asyncio imports sockets
 
-        if not self._loop_connections:
-            self._loop_connections.append(connection_of(twin_of(self, AsyncClient)))
-        return twin_of(self, AsyncClient, self._loop_connections[0])
+        if not self._async_connections:
+            first_clone = clone_client(self, AsyncClient)
+            self._async_connections.append(connection_of(first_clone))
+        return clone_client(self, AsyncClient, connection=self._async_connections[0])
 
     def close(self) -> None:
         """Close all connections. Later calls raise `Unavailable`.
@@ -148,8 +156,8 @@ class Client(Handle[Connection]):
         Calls that are still running in other threads finish first. Unconfirmed invalidations (see
         `Stats`) are retried for up to 2 more seconds.
         """
-        if self._watcher is not None:
-            self._watcher.stop()
+        if self._event_watcher is not None:
+            self._event_watcher.stop()
         self._run(self._close())
 
     def __enter__(self) -> Self:
@@ -157,9 +165,9 @@ class Client(Handle[Connection]):
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -175,18 +183,21 @@ class Client(Handle[Connection]):
         Raises:
             SerializationError: This client cannot decode the stored value.
         """
+        # Hot path: this is `Api.get` without its generator, which would cost 5 % of the call.
         api = self._api
         read = GetOp((api.space.encode_key(key),))
         read.inline_bytes = self._store.inline_bytes
-        try:  # `Api.get` without its generator, which would take 5 % of the call's time
-            self._carry_out(read)
+
+        try:
+            self._execute_step(read)
+            # A value in an envelope needs more work, such as checking its tags or downloading it.
             if read.flags[0] == ENVELOPE:
                 self._run(api.unseal(read))
             return read.value(api.values, default)
         except TierclusterError as error:
-            if not api.swallow_if_allowed(error):
-                raise
-            return default
+            if api.swallow_if_allowed(error):  # as with on_error="miss"
+                return default
+            raise
 
     def gets(self, key: Key) -> Item[Any] | None:
         """Return the value of a key with its version, remaining TTL and location.
@@ -197,7 +208,7 @@ class Client(Handle[Connection]):
         Returns:
             The item, or None on a miss. Pass its version to `cas` or `delete`.
         """
-        return self._run_or_miss(self._api.gets(key), None)
+        return self._run_with_fallback(self._api.gets(key), fallback=None)
 
     def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return the values of several keys, with one request per node.
@@ -209,8 +220,9 @@ class Client(Handle[Connection]):
             A dict of the keys that exist and their values. If part of the cluster fails and
             ``on_error`` is ``"miss"``, it holds the values that could be read.
         """
-        found: dict[Any, Any] = {}
-        return self._run_or_miss(self._api.get_many(keys, found), found)
+        # `get_many` fills this dict as it goes, so a failure still leaves the values read so far.
+        values: dict[Any, Any] = {}
+        return self._run_with_fallback(self._api.get_many(keys, values), fallback=values)
 
     def exists(self, key: Key) -> bool:
         """Return whether a key exists. ``key in cache`` does the same.
@@ -218,7 +230,7 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
         """
-        return self._run_or_miss(self._api.exists(key), fallback=False)
+        return self._run_with_fallback(self._api.exists(key), fallback=False)
 
     def __contains__(self, key: Key) -> bool:
         """Return whether a key exists: ``key in cache`` is the same as `exists`."""
@@ -233,7 +245,7 @@ class Client(Handle[Connection]):
         Returns:
             The seconds left, ``math.inf`` if the key never expires, or None if it does not exist.
         """
-        return self._run_or_miss(self._api.ttl(key), None)
+        return self._run_with_fallback(self._api.ttl(key), fallback=None)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -255,11 +267,13 @@ class Client(Handle[Connection]):
             ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``. With 0, the value expires immediately.
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
-            cost: How long the value took to compute, such as ``90`` or ``"2h"``. A full disk
-                keeps the large values that save the most time per byte, and admits every small
-                value that took 0.1 s or more. From 1 s on, a value is persistent by default.
-            persist: Whether the value survives a crash of all its nodes. None leaves that to the
-                client's ``persist``. Changing or deleting a persistent value waits for a disk.
+            cost: How long the value took to compute, such as ``90`` or ``"2h"``. When a disk is
+                full, it keeps the large values that save the most time per byte, and still accepts
+                any small value that took 0.1 s or more. A value that took 1 s or more is persistent
+                by default.
+            persist: Whether the value survives a crash of all the nodes that store it. With None,
+                the client's ``persist`` applies. Changing or deleting a persistent value waits for
+                a disk write.
 
         Returns:
             True if the value was stored. False if no tier could take it, or if the cluster failed
@@ -269,7 +283,7 @@ class Client(Handle[Connection]):
             CannotWrite: The serializer cannot store the value.
             ValueTooLarge: The value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)  # noqa: FBT003 - hot path
+        return self._run_with_fallback(self._api.set(key, value, ttl, tags, cost, persist), False)  # noqa: FBT003 - hot path
 
     def set_many(
         self,
@@ -296,7 +310,8 @@ class Client(Handle[Connection]):
             CannotWrite: The serializer cannot store one of the values.
             ValueTooLarge: A value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set_many(mapping, ttl, tags, persist), list(mapping))
+        procedure = self._api.set_many(mapping, ttl, tags, persist)
+        return self._run_with_fallback(procedure, fallback=list(mapping))
 
     def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key.
@@ -309,7 +324,7 @@ class Client(Handle[Connection]):
             True if a value was deleted. False if there was none, or if the cluster failed and
             ``on_error`` is ``"miss"``; the client then retries the delete in the background.
         """
-        return self._run_or_miss(self._api.delete(key, version), fallback=False)
+        return self._run_with_fallback(self._api.delete(key, version), fallback=False)
 
     def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys.
@@ -321,13 +336,13 @@ class Client(Handle[Connection]):
             The number of keys that existed, or 0 if the cluster failed and ``on_error`` is
             ``"miss"``.
         """
-        return self._run_or_miss(self._api.delete_many(keys), 0)
+        return self._run_with_fallback(self._api.delete_many(keys), fallback=0)
 
     def invalidate_tag(self, tag: Key) -> int:
         """Invalidate every value that was stored with a tag.
 
-        Once this call has succeeded, no read returns any of those values. It takes the same time
-        however many there are.
+        Once this call has succeeded, no read returns any of those values. The time that the call
+        takes does not depend on the number of values.
 
         Args:
             tag: A tag, as passed to `set`.
@@ -336,7 +351,7 @@ class Client(Handle[Connection]):
             1 on success, or 0 if the cluster failed and ``on_error`` is ``"miss"``. This is not the
             number of values.
         """
-        return self._run_or_miss(self._api.tags.invalidate(tag), 0)
+        return self._run_with_fallback(self._api.tags.invalidate(tag), fallback=0)
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live for a key, without changing its value.
@@ -349,7 +364,7 @@ class Client(Handle[Connection]):
         Returns:
             True if the key exists.
         """
-        return self._run_or_miss(self._api.touch(key, ttl), fallback=False)
+        return self._run_with_fallback(self._api.touch(key, ttl), fallback=False)
 
     def open(
         self,
@@ -384,12 +399,10 @@ class Client(Handle[Connection]):
             SerializationError: The value to read is not ``bytes``.
             ValueTooLarge: ``size`` is more than the cluster's disks can hold.
         """
-        return as_file(
-            self._run,
-            self._run(open_file(self._api, key, mode, ttl, tags, size=size, persist=persist)),
-        )
+        stream = self._run(open_file(self._api, key, mode, ttl, tags, size=size, persist=persist))
+        return as_file(self._run, stream)
 
-    # --- atomic operations: they always raise ---------------------------------------------------
+    # --- atomic operations, which raise cluster failures whatever ``on_error`` is ---------------
 
     def add(
         self,
@@ -482,8 +495,8 @@ class Client(Handle[Connection]):
             initial: The value that a missing counter starts from, before ``delta`` is applied.
             ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
                 use `touch` to change it.
-            persist: Whether to make the counter survive a crash, as for `set`. A counter that is
-                persistent stays so.
+            persist: Whether to make the counter survive a crash, as for `set`. A persistent
+                counter stays persistent.
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
@@ -510,8 +523,8 @@ class Client(Handle[Connection]):
             initial: The value that a missing counter starts from, before ``delta`` is applied.
             ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
                 use `touch` to change it.
-            persist: Whether to make the counter survive a crash, as for `set`. A counter that is
-                persistent stays so.
+            persist: Whether to make the counter survive a crash, as for `set`. A persistent
+                counter stays persistent.
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
@@ -540,10 +553,10 @@ class Client(Handle[Connection]):
                 client's ``default_ttl``.
             lock: Turns on single flight: one caller in the cluster computes the value, and the
                 others wait for as long as the cluster is reachable. With True, the lock is renewed
-                while the function runs, for up to a day; if the process dies, another caller takes
-                over 10 s after the last renewal. With a duration, the lock is not renewed,
-                and another caller takes over after that time. With a duration and
-                ``on_error="miss"``, no caller waits longer than that time plus ``timeout``.
+                while the function runs, for up to a day. If the process dies, another caller takes
+                over 10 s after the last renewal. With a duration, the lock is not renewed, and
+                another caller takes over after that time. If ``on_error`` is also ``"miss"``, no
+                caller waits longer than that duration plus ``timeout``.
             tags: Tags for the stored value, as for `set`.
             persist: Whether the value survives a crash, as for `set`.
         """
@@ -582,7 +595,7 @@ class Client(Handle[Connection]):
             The number of keys deleted. If ``timeout`` cuts the counting short, the keys are still
             gone and the number is a lower bound.
         """
-        return self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
+        return self._run_with_fallback(scans.delete_prefix(self._api, prefix), fallback=0)
 
     def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern.
@@ -595,7 +608,7 @@ class Client(Handle[Connection]):
         Returns:
             The number of keys deleted.
         """
-        return self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
+        return self._run_with_fallback(scans.delete_pattern(self._api, pattern), fallback=0)
 
     def clear(self) -> int:
         """Delete all keys of this client's namespace.
@@ -603,7 +616,7 @@ class Client(Handle[Connection]):
         Returns:
             The number of keys deleted, as for `delete_prefix`.
         """
-        return self._run_or_miss(catalog.delete_namespace(self._api), 0)
+        return self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
 
@@ -655,42 +668,43 @@ class Client(Handle[Connection]):
         becomes an `AsyncCachedFunction`. A generator runs uncached, with a warning.
 
         Args:
-            first: The function to cache, when there are no parentheses. Otherwise ``ttl``, given
-                by position.
+            first: The function to cache, if the decorator is used without parentheses. Otherwise,
+                this is ``ttl`` passed by position.
             ttl: Time to live of each result, as for `set`.
             key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
                 builds the cache key from the arguments. By default the key is derived from the
                 arguments, and from all of your own code and variables that the function reads.
-                A custom key covers none of that.
+                A custom key includes none of these automatically.
             ignore: Names of arguments that the result does not depend on.
-            hash_by: For each class, a function that returns what identifies one of its objects. A
-                class can also say that itself, with a ``__cache_key__()`` method.
+            hash_by: Maps a class to a function that returns what identifies an instance of it.
+                Alternatively, a class can define a ``__cache_key__()`` method.
             depends_on: What else the result depends on: paths and glob patterns, ``"env:NAME"``,
                 ``"package:NAME"``, HTTP URLs, and functions whose results go into the key.
             untracked: Names of globals, helpers, closure variables, files and environment
-                variables that are no inputs. ``"utils.*"`` is a whole module, ``"logs/"`` a
-                directory, and ``"*"`` is all of these. ``"package:sklearn"`` ends the warning
-                about results from before an upgrade of that library.
-            watch: Whether to find out which files and environment variables a run uses. With False,
-                no hook or wrapper is installed, and those count only as a ``Path`` or in
-                ``depends_on``. A call from a function that watches is watched all the same.
-            version: Part of every key. Change it when something that the key cannot see changes
-                the results.
+                variables that should not affect the key. ``"utils.*"`` stands for a whole module,
+                ``"logs/"`` for a directory, and ``"*"`` for everything. ``"package:sklearn"``
+                silences the warning about results from before an upgrade of that library.
+            watch: Whether to detect the files and environment variables that the function uses.
+                With False, no hook or wrapper is installed, and they are tracked only if they
+                appear as a ``Path`` or in ``depends_on``. The function is still watched when it is
+                called by a cached function that has ``watch=True``.
+            version: Part of every key. Change it when the results change for a reason that the key
+                does not capture.
             serializer: Replaces the client's serializer for this function's results.
             previews: Whether to store a short form of each call's arguments, for
                 `CachedFunction.results`. Ignored arguments are never stored.
             cache_none: Whether to cache a result of None.
-            unless: A function of the result. If it returns true, the result is not cached.
+            unless: A function that receives the result. If it returns true, the result is not
+                cached.
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
                 `invalidate_tag`.
             lock: Turns on single flight, as for `get_or_set`.
-            stale: The time after the TTL during which the old result is still served while one
-                caller recomputes it.
-            persist: Whether results survive a crash. None leaves that to the client's ``persist``,
-                which by default keeps large results and those that took a second or more.
+            stale: How long after its TTL an old result is still served while one caller
+                recomputes it.
+            persist: Whether results survive a crash. With None, the client's ``persist`` applies,
+                which by default covers large results and those that took a second or more.
         """
-
-        bare, ttl = function_and_ttl(first, ttl)
+        function, ttl = function_and_ttl(first, ttl)
         caching = Caching(
             ttl=ttl,
             key=key,
@@ -709,8 +723,11 @@ class Client(Handle[Connection]):
             serializer=serializer,
             previews=previews,
         )
-        decorate = partial(decorated, CachedFunction, self, caching)
-        return decorate if bare is None else decorate(bare)
+
+        decorator = partial(wrap_function, CachedFunction, self, caching)
+        if function is None:  # used with parentheses, as in ``@cache.cached(ttl=60)``
+            return decorator
+        return decorator(function)
 
     @overload
     def batched(  # type: ignore[overload-overlap]
@@ -735,39 +752,45 @@ class Client(Handle[Connection]):
         progress: bool = False,
         **options: Any,
     ) -> Any:
-        """Return a decorator for a function of a list, which caches the result of each item.
+        """Return a decorator for a function that processes a list, to cache each item's result.
 
         The function's first argument (after ``self``) is a list of items. It returns a list, a
-        tuple, an array, a tensor, a table or a sparse matrix, with one element or row for each. A
-        call passes it only the items that are missing, each once, and returns the results of all in
-        their order. Each batch is stored when it is done, so an interrupted call keeps its finished
-        batches.
+        tuple, an array, a tensor, a table or a sparse matrix, with one element or row per item.
+
+        The function receives only the items that are not cached, without duplicates. The caller
+        gets the results of all items, in their original order. Each batch is stored as soon as it
+        is done, so an interrupted call keeps its finished batches.
 
         Args:
-            function: The function to cache, when there are no parentheses.
-            batch_size: The most items in one call of the function, up to 10,000.
+            function: The function to cache, if the decorator is used without parentheses.
+            batch_size: The maximum number of items per call of the function, up to 10,000.
             progress: Whether to show a progress bar while items are computed. It needs ``tqdm``.
-            **options: Those of `cached`, except ``lock`` and ``stale``.
-                They apply to each item: in ``key`` and ``tags``, the name of the list stands for
-                one item. Two more take lists of names: ``split``, of the arguments that have one
-                row for each item, and ``shared``, of those that every item needs whole. If another
-                argument is as long as the items, the call runs whole and is not cached.
+            **options: The options of `cached`, except ``lock`` and ``stale``. They apply to each
+                item: in ``key`` and ``tags``, the name of the list stands for one item. Two further
+                options take lists of argument names. ``split`` names the arguments that have one
+                row per item, and ``shared`` names those that every item needs in full. If any other
+                argument has the same length as the list of items, the function is called with all
+                items, and nothing is cached.
 
         Raises:
-            TypeError: An unknown option; in a call, items or a result of another type.
-            ValueError: In a call, a result or a split argument whose length differs from the
-                number of items.
+            TypeError: An option is unknown. A call raises it if the items or the result have an
+                unsupported type.
+            ValueError: A call raises it if the length of the result, or of a ``split`` argument,
+                differs from the number of items.
         """
         caching = batch_caching(function, batch_size, progress, options)
-        decorate = partial(decorated, CachedFunction, self, caching)
-        return decorate if function is None else decorate(function)
+
+        decorator = partial(wrap_function, CachedFunction, self, caching)
+        if function is None:  # used with parentheses, as in ``@cache.batched(batch_size=64)``
+            return decorator
+        return decorator(function)
 
     def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.
 
-        The largest comes first, and the list prints as a table.
+        The functions are sorted by size, largest first. The list prints as a table.
         """
-        return self._run(self._functions())
+        return self._run(self._list_functions())
 
     def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
         """Return a dict-like view of the namespace.
@@ -797,7 +820,7 @@ class Client(Handle[Connection]):
         Raises:
             NeedsCluster: This is a client of `local`.
         """
-        return self._run(self._cluster_calls("explain()").explain(key))
+        return self._run(self._require_cluster("explain()").explain(key))
 
     def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every node.
@@ -805,7 +828,7 @@ class Client(Handle[Connection]):
         Raises:
             NeedsCluster: This is a client of `local`.
         """
-        return self._run(self._cluster_calls("tiers()").tiers())
+        return self._run(self._require_cluster("tiers()").tiers())
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Subscribe to changes of the tier map, such as failovers, until the client is closed.
@@ -816,46 +839,55 @@ class Client(Handle[Connection]):
         Raises:
             NeedsCluster: This is a client of `local`.
         """
-        if self._watcher is None:
-            cluster = self._cluster_calls("on_event()")
-            self._watcher = self._run(cluster.watcher(self._connection))
-        self._watcher.add(callback)
+        if self._event_watcher is None:
+            cluster = self._require_cluster("on_event()")
+            self._event_watcher = self._run(cluster.create_event_watcher(self._connection))
+        self._event_watcher.add_callback(callback)
 
     def stats(self) -> Stats:
         """Return the counters of this client, including those of its `namespaced` clients."""
-        return self._stats()
+        return self._collect_stats()
 
     # --- running procedures ---------------------------------------------------------------------
 
-    def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
+    def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
+        """Run a procedure. If it fails and ``on_error`` hides that error, return ``fallback``."""
         try:
-            return run(procedure, self._carry_out)
+            return run(procedure, self._execute_step)
         except TierclusterError as error:
-            if not self._api.swallow_if_allowed(error):
-                raise
-            return fallback
+            if self._api.swallow_if_allowed(error):
+                return fallback
+            raise
 
     def _run(self, procedure: Procedure[T]) -> T:
-        return run(procedure, self._carry_out)
+        return run(procedure, self._execute_step)
 
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
-        return run(procedure, self._carry_out, resume, Compute)
+        return run(procedure, self._execute_step, resume, Compute)
 
-    def _carry_out(self, step: Step) -> Any:
+    def _execute_step(self, step: Step) -> Any:
+        """Perform one step of a cache call: sleep, call a function, or send a request."""
         if not isinstance(step, Operation):
             if isinstance(step, Pause):
                 return time.sleep(step.seconds) if step.seconds else None
             return step.function()
+
+        # Unless the request says how long to wait for unreachable nodes, ``on_error`` decides.
         if not step.patience:
             step.patience = self._patience
+
         if not self._pending_invalidations:
             return self._connection.call(step, self._options.timeout)
-        return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
 
-    def _send(self, step: Step) -> Any:
+        # Some deletes have failed and await a retry. The request must not see their stale values.
+        guarded_request = self._api.unconfirmed.guarded(step, self._options.timeout)
+        return run(guarded_request, self._execute_unguarded)
+
+    def _execute_unguarded(self, step: Step) -> Any:
+        """Perform a step without checking it against the deletes that await a retry."""
         if isinstance(step, Operation):
             return self._connection.call(step, self._options.timeout)
-        return self._carry_out(step)
+        return self._execute_step(step)
 
 
 class RunProcedure(Protocol):
@@ -877,24 +909,24 @@ class CacheMapping(MutableMapping[str, Any]):
         self._ttl = ttl
 
     def __getitem__(self, key: Key) -> Any:
-        found = self._run(
-            self._api.or_miss(self._api.lookup(self._api.space.encode_key(key)), None)
-        )
-        if found is None:
+        encoded_key = self._api.space.encode_key(key)
+        hit = self._run_with_fallback(self._api.lookup(encoded_key), fallback=None)
+        if hit is None:
             raise KeyError(key)
-        return found.value
+        return hit.value
 
     def __setitem__(self, key: Key, value: Any) -> None:
-        self._run(self._api.or_miss(self._api.set(key, value, self._ttl), fallback=False))
+        self._run_with_fallback(self._api.set(key, value, self._ttl), fallback=False)
 
     def __delitem__(self, key: Key) -> None:
-        if not self._run(self._api.or_miss(self._api.delete(key, None), fallback=False)):
+        was_deleted = self._run_with_fallback(self._api.delete(key, None), fallback=False)
+        if not was_deleted:
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
         if not isinstance(key, str | bytes):
             return False
-        return self._run(self._api.or_miss(self._api.exists(key), fallback=False))
+        return self._run_with_fallback(self._api.exists(key), fallback=False)
 
     def __iter__(self) -> Iterator[str]:
         return self._scan()
@@ -903,4 +935,7 @@ class CacheMapping(MutableMapping[str, Any]):
         return sum(1 for _ in self._scan())
 
     def clear(self) -> None:
-        self._run(self._api.or_miss(scans.delete_prefix(self._api, ""), 0))
+        self._run_with_fallback(scans.delete_prefix(self._api, ""), fallback=0)
+
+    def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
+        return self._run(self._api.or_miss(procedure, fallback))

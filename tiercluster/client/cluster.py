@@ -1,13 +1,14 @@
-"""What only the client of a cluster has. No other module that `Client` imports knows a cluster."""
+"""The client features that need a cluster: key placement, tier status and cluster events.
+
+`Client` imports this module lazily, so that a local cache loads no networking code.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from tiercluster.calls.api import Api
@@ -39,184 +40,243 @@ from tiercluster.operations.steps import Procedure, Step, run
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
 
-from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
+from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
 
 _log = logging.getLogger("tiercluster")
-_FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 
 
-def cluster_store(
+def make_cluster_store(
     nodes: str | Iterable[str],
     proxy: str | None,
     credentials: str,
     timeout: Duration,
     disk_cache: DiskCacheOptions | None,
 ) -> ClusterStore:
-    """Check these arguments of `Client`, and return the store that they describe."""
+    """Validate these arguments of `Client`, and return the store that they describe."""
     seeds = seeds_of(nodes, proxy)
-    keys = load_client_keys(credentials) if credentials.strip() else None
-    return ClusterStore(seeds, check_timeout(timeout), keys, disk_cache)
+    client_keys = load_client_keys(credentials) if credentials.strip() else None
+    return ClusterStore(seeds, check_timeout(timeout), client_keys, disk_cache)
 
 
 class ClusterCalls:
-    """The calls about the cluster itself, as procedures. `Client` describes them."""
+    """The calls about the cluster itself, as generators of requests that either client can run."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
 
     def explain(self, key: Key) -> Procedure[Placement]:
+        """Look up which nodes and tiers are responsible for a key."""
         slot = slot_of(self._api.space.encode_key(key))
         router = yield from fetch_map()
-        members = map(router.tier_map.member, holders(router.tier_map)[slot])
-        return placement(router.route(slot), [member for member in members if member])
+        tier_map = router.tier_map
+
+        storing_members = []
+        for node_id in holders(tier_map)[slot]:
+            member = tier_map.member(node_id)
+            if member is not None:
+                storing_members.append(member)
+        return _describe_placement(router.route(slot), storing_members)
 
     def tiers(self) -> Procedure[list[TierStatus]]:
-        until = self._api.new_deadline()
-        router = yield from fetch_map(until)
+        """Fetch the status of every tier of every node, all within one call's timeout."""
+        deadline = self._api.new_deadline()
+        router = yield from fetch_map(deadline)
+
         statuses: list[TierStatus] = []
         for member in router.tier_map.members:
-            operation = NodeOp(Kind.STATUS, member.id, StatusQuery())
-            operation.until = until
-            status = NodeStatus()
-            if member.state == "UP":
-                with suppress(Unavailable):
-                    yield operation
-                    status = decode_status(operation.result)
-            for record in member.tiers:
-                own = status.tier(record.tier)
-                statuses.append(
-                    TierStatus(
-                        ref=f"{member.id}/{record.tier}",
-                        tier=str(record.tier),
-                        state=str(record.state),
-                        generation=record.generation,
-                        **{name: getattr(own, name) if own.tier else None for name in _FIGURES},
-                        reason=record.why,
-                        since_version=record.since_version,
-                    )
-                )
+            node_status = yield from _fetch_node_status(member, deadline)
+            statuses += _describe_tiers(member, node_status)
         return statuses
 
     def map_version(self) -> Procedure[int]:
-        return (yield from fetch_map()).version
+        router = yield from fetch_map()
+        return router.version
 
     def events(self, since: int) -> Procedure[list[Event]]:
         return fetch_events(since)
 
-    def watcher(self, pool: Connection) -> Procedure[EventWatcher]:
-        """Return a watcher that reports future changes of the cluster map through ``pool``."""
+    def create_event_watcher(self, pool: Connection) -> Procedure[EventWatcher]:
+        """Return a watcher for future changes of the tier map, which connects through ``pool``."""
         assert isinstance(pool, Pool)
-        return EventWatcher(pool, (yield from self.map_version()), self._api.options.timeout)
+        current_version = yield from self.map_version()
+        return EventWatcher(pool, since=current_version, timeout=self._api.options.timeout)
 
 
-def fetch_events(since: int) -> Procedure[list[Event]]:
-    """Fetch the map changes after version ``since`` that one member retains, oldest first."""
-    newest = MapOp()
-    yield newest
-    query = NodeOp(Kind.EVENTS, newest.answered_by, EventsQuery(since))
-    yield query
-    if not isinstance(query.result, EventList):
-        raise ProtocolError("a list of events was expected")
+def _fetch_node_status(member: Member, deadline: float) -> Procedure[NodeStatus]:
+    """Ask a node for its status. Return an empty status if the node is down or unreachable."""
+    if member.state != "UP":
+        return NodeStatus()
+
+    request = NodeOp(Kind.STATUS, member.id, StatusQuery())
+    request.until = deadline
     try:
-        events = [decode_event(event) for event in query.result.events]
-    except ValueError as error:
-        raise ProtocolError(f"cannot decode an event: {error}") from None
-    return [event for event in events if event.version > since]
+        yield request
+        return decode_status(request.result)
+    except Unavailable:
+        return NodeStatus()
 
 
-def placement(route: SlotRoute, kept_by: list[Member]) -> Placement:
+def _describe_tiers(member: Member, node_status: NodeStatus) -> Iterator[TierStatus]:
+    """Combine the state of each of a node's tiers in the map with the usage that the node reports.
+
+    The usage figures are None for a tier that the node has not reported on.
+    """
+    for record in member.tiers:
+        usage = node_status.tier(record.tier)
+        has_usage = bool(usage.tier)  # the placeholder for a missing report has no tier name
+        yield TierStatus(
+            ref=f"{member.id}/{record.tier}",
+            tier=str(record.tier),
+            state=str(record.state),
+            generation=record.generation,
+            entries=usage.entries if has_usage else None,
+            bytes=usage.bytes if has_usage else None,
+            capacity_bytes=usage.capacity_bytes if has_usage else None,
+            hits=usage.hits if has_usage else None,
+            misses=usage.misses if has_usage else None,
+            reason=record.why,
+            since_version=record.since_version,
+        )
+
+
+def _describe_placement(route: SlotRoute, storing_members: list[Member]) -> Placement:
     """Build the result of `Client.explain` from the nodes and tiers to which a key is routed.
 
-    ``kept_by`` lists the members that store the key: the owner, and then the replicas.
+    ``storing_members`` lists the nodes that store the key: the owner first, then the replicas.
     """
+    replicas = storing_members[1:]
     return Placement(
         owner=route.owner or "",
         preference=route.preference,
         tiers={str(tier): str(ref) for tier, ref in route.tiers.items() if ref is not None},
         version=route.version,
         skipped=dict(route.skipped),
-        copies=tuple(m.id for m in kept_by[1:]),
-        hosts={m.id: m.host for m in kept_by if m.host},
-        zones={m.id: m.zone for m in kept_by if m.zone},
+        copies=tuple(member.id for member in replicas),
+        hosts={member.id: member.host for member in storing_members if member.host},
+        zones={member.id: member.zone for member in storing_members if member.zone},
     )
 
 
-def report_of(result: object) -> dict[str, Any]:
-    """Decode a node's `Report` to a dict. Raise ProtocolError for any other result."""
+def fetch_events(since: int) -> Procedure[list[Event]]:
+    """Fetch the changes of the tier map after version ``since``, oldest first.
+
+    A node keeps only its recent history, so very old changes may be missing.
+    """
+    # Any node can answer, so fetch the map to find one that is reachable.
+    map_request = MapOp()
+    yield map_request
+
+    events_request = NodeOp(Kind.EVENTS, map_request.answered_by, EventsQuery(since))
+    yield events_request
+    reply = events_request.result
+    if not isinstance(reply, EventList):
+        raise ProtocolError("a list of events was expected")
+
     try:
-        report = decode_plain(result.data) if isinstance(result, Report) else None
-    except WireError as error:
-        raise ProtocolError(f"cannot decode a report: {error}") from None
+        events = [decode_event(event) for event in reply.events]
+    except ValueError as error:
+        raise ProtocolError(f"cannot decode an event: {error}") from None
+    return [event for event in events if event.version > since]
+
+
+def decode_report(reply: object) -> dict[str, Any]:
+    """Decode a node's `Report` into a dict.
+
+    Raises:
+        ProtocolError: The reply is not a valid report.
+    """
+    report = None
+    if isinstance(reply, Report):
+        try:
+            report = decode_plain(reply.data)
+        except WireError as error:
+            raise ProtocolError(f"cannot decode a report: {error}") from None
+
     if not isinstance(report, dict):
         raise ProtocolError("a report is not a map")
     return report
 
 
 class EventWatcher:
-    """The thread that passes the events after version ``since`` to callbacks: each once, in order.
+    """The thread that passes each event after map version ``since`` to callbacks, in order.
 
-    It owns one session of the pool. A callback that raises is logged and stays registered.
+    It takes one session from the pool for itself. If a callback raises an exception, the exception
+    is logged and the callback stays registered.
     """
 
     def __init__(self, pool: Pool, since: int, timeout: float) -> None:
         self._pool = pool
-        self._since = since
+        self._delivered_version = since
         self._timeout = timeout
         self._callbacks: tuple[Callable[[Event], object], ...] = ()
         self._is_stopped = False
         self._thread = threading.Thread(target=self._run, name="tiercluster-events", daemon=True)
 
-    def add(self, callback: Callable[[Event], object]) -> None:
+    def add_callback(self, callback: Callable[[Event], object]) -> None:
+        """Register a callback. The first one starts the thread."""
         self._callbacks = (*self._callbacks, callback)
-        if not self._thread.ident:
+        if not self._has_started():
             self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread and join it, unless called from it."""
+        """Stop the thread, and wait for it to end unless a callback is calling this."""
         self._is_stopped = True
-        if self._thread.ident and threading.current_thread() is not self._thread:
+        if self._has_started() and threading.current_thread() is not self._thread:
             self._thread.join()
+
+    def _has_started(self) -> bool:
+        return self._thread.ident is not None
 
     def _run(self) -> None:
         try:
             session = self._pool.open()
         except TierclusterError:
-            return  # the pool was closed meanwhile
+            return  # the client was closed before the thread started
+
         try:
-            self._follow(session)
+            self._follow_events(session)
         finally:
             self._pool.release(session)
 
-    def _follow(self, session: Session) -> None:
-        seen = -1
-        again = True
+    def _follow_events(self, session: Session) -> None:
+        """Deliver the new events whenever the tier map changes, until the watcher is stopped."""
+        seen_version = -1  # older than any map
+        needs_recheck = True
         while not self._is_stopped:
             try:
-                is_newer = session.wait_for_map(seen, monotonic() + EVENTS_POLL_S)
-                # Fetch once more after the last change: the member asked may have been behind.
-                if is_newer or again:
-                    self._deliver(run(fetch_events(self._since), partial(self._call, session)))
-                    seen = session.feed.version
-                    again = is_newer
+                deadline = monotonic() + EVENTS_POLL_INTERVAL_S
+                map_has_changed = session.wait_for_map(seen_version, deadline)
+                if map_has_changed or needs_recheck:
+                    self._deliver(self._fetch_new_events(session))
+                    seen_version = session.feed.version
+                    # The node that answered may be lagging, so ask once more after each change.
+                    needs_recheck = map_has_changed
             except TierclusterError as error:
                 _log.info("following events: %s: %s", type(error).__name__, error)
-                self._rest()
+                self._sleep_before_retry()
 
-    def _rest(self) -> None:
-        until = monotonic() + EVENTS_AGAIN_S
-        while not self._is_stopped and monotonic() < until:
-            time.sleep(EVENTS_POLL_S)
+    def _fetch_new_events(self, session: Session) -> list[Event]:
+        def send_request(step: Step) -> None:
+            assert isinstance(step, Operation)
+            error = session.run(step, self._timeout)
+            if error is not None:
+                raise error
 
-    def _call(self, session: Session, step: Step) -> None:
-        assert isinstance(step, Operation)
-        if (error := session.run(step, self._timeout)) is not None:
-            raise error
+        return run(fetch_events(self._delivered_version), send_request)
 
     def _deliver(self, events: list[Event]) -> None:
+        """Pass each event to every callback, and remember it so that it is not fetched again."""
         for event in events:
             for callback in self._callbacks:
                 try:
                     callback(event)
                 except Exception:  # noqa: BLE001 - the user's code; logged
                     _log.exception("an on_event callback failed")
-        self._since = max([self._since, *(event.version for event in events)])
+
+            self._delivered_version = max(self._delivered_version, event.version)
+
+    def _sleep_before_retry(self) -> None:
+        """Sleep after a failure, in short intervals so that `stop` takes effect promptly."""
+        retry_at = monotonic() + EVENTS_RETRY_DELAY_S
+        while not self._is_stopped and monotonic() < retry_at:
+            time.sleep(EVENTS_POLL_INTERVAL_S)

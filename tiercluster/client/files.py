@@ -1,4 +1,7 @@
-"""The files that `Client.open` and `AsyncClient.open` return. Use each from one thread or task."""
+"""The file objects that `Client.open` and `AsyncClient.open` return.
+
+Each file must be used by one thread or task at a time.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,31 @@ from typing import Any, Self
 from tiercluster.calls.files import Reading, Writing
 from tiercluster.operations.steps import Procedure
 
-Run = Callable[[Procedure[Any]], Any]  # that of an `AsyncClient` returns a coroutine
-CLOSED = "I/O operation on closed file"
+# A client's function that runs a procedure. For an `AsyncClient`, it returns a coroutine.
+Run = Callable[[Procedure[Any]], Any]
+
+CLOSED_MESSAGE = "I/O operation on closed file"
 
 
-def as_file(run: Run, opened: Reading | Writing) -> io.BufferedIOBase:
-    if isinstance(opened, Writing):
-        return Writer(run, opened)
-    return io.BufferedReader(_RawReader(run, opened))
+def as_file(run: Run, stream: Reading | Writing) -> io.BufferedIOBase:
+    """Wrap a value that is being read or written in a standard binary file object."""
+    if isinstance(stream, Writing):
+        return Writer(run, stream)
+    return io.BufferedReader(_RawReader(run, stream))
+
+
+def _is_handling_new_exception(exception_at_open: BaseException | None) -> bool:
+    """Return whether an exception is being handled that was raised after a file was opened.
+
+    A file that is opened and closed within one ``except`` block has not failed.
+    """
+    exception = sys.exception()
+    return exception is not None and exception != exception_at_open
 
 
 class _RawReader(io.RawIOBase):
+    """An unbuffered, seekable file that reads a value from the cache."""
+
     mode = "rb"
 
     def __init__(self, run: Run, reading: Reading) -> None:
@@ -38,13 +55,13 @@ class _RawReader(io.RawIOBase):
         return self._reading.seek(offset, whence)
 
     def readinto(self, buffer: Any, /) -> int:
-        some = self._run(self._reading.read_some(len(buffer)))
-        buffer[: len(some)] = some
-        return len(some)
+        chunk = self._run(self._reading.read_some(len(buffer)))
+        buffer[: len(chunk)] = chunk
+        return len(chunk)
 
     def readall(self) -> bytes:
-        rest: bytes = self._run(self._reading.read(-1))
-        return rest
+        remainder: bytes = self._run(self._reading.read(-1))
+        return remainder
 
     def close(self) -> None:
         self._reading.close()
@@ -62,17 +79,17 @@ class Writer(io.BufferedIOBase):
     def __init__(self, run: Run, writing: Writing) -> None:
         self._run = run
         self._writing = writing
-        self._opened_during = sys.exception()
-        self._skips_close = False
+        self._exception_at_open = sys.exception()
+        self._ignore_next_close = False
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: Any, /) -> int:
         if self.closed:
-            raise ValueError(CLOSED)
-        count: int = self._run(self._writing.write(data))
-        return count
+            raise ValueError(CLOSED_MESSAGE)
+        bytes_written: int = self._run(self._writing.write(data))
+        return bytes_written
 
     def tell(self) -> int:
         return self._writing.position
@@ -80,33 +97,42 @@ class Writer(io.BufferedIOBase):
     def _dealloc_warn(self, wrapper: object) -> None:
         """Ignore the next `close`, which comes from a wrapper that is being garbage collected.
 
-        The wrappers of `io` call this hook first. What was written through them may be incomplete.
+        Wrappers such as `io.TextIOWrapper` call this hook just before they close their file. What
+        was written through them may be incomplete, and so must not be stored.
         """
-        self._skips_close = True
+        self._ignore_next_close = True
 
     def close(self) -> None:
-        if self._skips_close:
-            self._skips_close = False
+        """Close the file and store what was written, unless an exception is being handled."""
+        if self._ignore_next_close:
+            self._ignore_next_close = False
             return
-        # A wrapper, such as a TextIOWrapper, closes its file also when its own block fails.
-        self._end(has_failed=sys.exception() not in (None, self._opened_during))
+
+        # A wrapper such as TextIOWrapper calls this even if its own ``with`` block has failed.
+        self._finish(has_failed=_is_handling_new_exception(self._exception_at_open))
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        self._end(has_failed=error is not None)
+        self._finish(has_failed=exc_value is not None)
 
     def __del__(self) -> None:
         """Do nothing: the inherited finalizer would close the file and store a partial value."""
 
-    def _end(self, *, has_failed: bool) -> None:
-        if not self.closed:
-            super().close()
-            self._opened_during = None
-            self._run(self._writing.discard() if has_failed else self._writing.commit())
+    def _finish(self, *, has_failed: bool) -> None:
+        """Close the file, and store its contents unless writing them has failed."""
+        if self.closed:
+            return
+
+        super().close()
+        self._exception_at_open = None  # do not keep the exception's traceback alive
+        if has_failed:
+            self._run(self._writing.discard())
+        else:
+            self._run(self._writing.commit())
 
 
 class AsyncFile:
@@ -116,10 +142,10 @@ class AsyncFile:
         closed: Whether the file has been closed.
     """
 
-    def __init__(self, run: Run, opened: Reading | Writing) -> None:
+    def __init__(self, run: Run, stream: Reading | Writing) -> None:
         self._run = run
-        self._opened = opened
-        self._opened_during = sys.exception()
+        self._stream = stream
+        self._exception_at_open = sys.exception()
         self.closed = False
 
     async def read(self, size: int = -1) -> bytes:
@@ -132,8 +158,8 @@ class AsyncFile:
         Raises:
             Unavailable: The value is no longer available.
         """
-        found: bytes = await self._run(self._reading().read(size))
-        return found
+        data: bytes = await self._run(self._require_readable().read(size))
+        return data
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         """Move to another position in a file opened for reading, and return that position.
@@ -142,11 +168,11 @@ class AsyncFile:
             offset: The position in bytes, relative to ``whence``.
             whence: ``io.SEEK_SET``, ``io.SEEK_CUR`` or ``io.SEEK_END``.
         """
-        return self._reading().seek(offset, whence)
+        return self._require_readable().seek(offset, whence)
 
     def tell(self) -> int:
         """Return the current position, in bytes."""
-        return self._opened.position
+        return self._stream.position
 
     async def write(self, data: Any) -> int:
         """Append data to the file, and return the number of bytes written.
@@ -154,40 +180,45 @@ class AsyncFile:
         Args:
             data: A bytes-like object.
         """
-        if not isinstance(writing := self._open(), Writing):
+        stream = self._require_open()
+        if not isinstance(stream, Writing):
             raise io.UnsupportedOperation("not writable")
-        count: int = await self._run(writing.write(data))
-        return count
+        bytes_written: int = await self._run(stream.write(data))
+        return bytes_written
 
     async def aclose(self) -> None:
         """Close the file and store what was written, unless an exception is being handled."""
-        await self._end(has_failed=sys.exception() not in (None, self._opened_during))
+        await self._finish(has_failed=_is_handling_new_exception(self._exception_at_open))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        await self._end(has_failed=error is not None)
+        await self._finish(has_failed=exc_value is not None)
 
-    def _open(self) -> Reading | Writing:
+    def _require_open(self) -> Reading | Writing:
         if self.closed:
-            raise ValueError(CLOSED)
-        return self._opened
+            raise ValueError(CLOSED_MESSAGE)
+        return self._stream
 
-    def _reading(self) -> Reading:
-        if not isinstance(reading := self._open(), Reading):
+    def _require_readable(self) -> Reading:
+        stream = self._require_open()
+        if not isinstance(stream, Reading):
             raise io.UnsupportedOperation("not readable")
-        return reading
+        return stream
 
-    async def _end(self, *, has_failed: bool) -> None:
-        opened = self._opened
-        was_closed, self.closed = self.closed, True
-        if isinstance(opened, Reading):
-            opened.close()
+    async def _finish(self, *, has_failed: bool) -> None:
+        """Close the file. If it was open for writing, store its contents unless writing failed."""
+        was_closed = self.closed
+        self.closed = True
+
+        if isinstance(self._stream, Reading):
+            self._stream.close()
         elif not was_closed:
-            await self._run(opened.discard() if has_failed else opened.commit())
+            last_step = self._stream.discard() if has_failed else self._stream.commit()
+            await self._run(last_step)

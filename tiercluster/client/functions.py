@@ -1,4 +1,4 @@
-"""The objects that `Client.cached` and `AsyncClient.cached` put in place of a function.
+"""The wrapper objects that `Client.cached` and `AsyncClient.cached` put in place of a function.
 
 They make a cached function behave like an ordinary one: it can be a method, be decorated again, and
 be pickled for a worker process. The caching itself is in `memoize/calls/cached_calls.py`.
@@ -48,7 +48,7 @@ from tiercluster.values.classes import SCRIPT, derives_from, module_of
 from tiercluster.values.keys import Key
 
 from .runners import Runner
-from .setup import Handle, api_of, for_event_loops, hits_of
+from .setup import BaseClient, api_of, async_client_of, hit_reporter_of
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -56,9 +56,9 @@ T_co = TypeVar("T_co", covariant=True)
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 
-_SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
-_BUG = "its decoration has met a bug in tiercluster"
-_SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
+_ATTRIBUTES_SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
+_DECORATION_FAILED = "its decoration has met a bug in tiercluster"
+_OPTIONS_IN_SUMMARY = ("key", "version", "tags", "lock", "ignore", "untracked")
 
 
 class Decorator(Protocol):
@@ -88,163 +88,223 @@ class _ClassMethod(Protocol[P, T_co]):
     def __getattr__(self, name: str) -> Any: ...
 
 
-def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, function: Any) -> Any:
+def wrap_function(
+    default_wrapper: type[_CachedBase], client: BaseClient[Any], caching: Caching, function: Any
+) -> Any:
     """Wrap a function in an object that caches its results with the options ``caching``.
 
     A coroutine function becomes an `AsyncCachedFunction`, and a generator function a
-    `CachedFunction`. Any other function gets the wrapper class ``usual``.
+    `CachedFunction`. Any other function is wrapped in ``default_wrapper``.
     """
     if isinstance(function, staticmethod | classmethod):
-        return type(function)(decorated(usual, client, caching, function.__func__))
+        # Cache the underlying function, and then apply the same method decorator again.
+        method_decorator = type(function)
+        return method_decorator(wrap_function(default_wrapper, client, caching, function.__func__))
+
     if is_generator(function):
         return CachedFunction(client, function, caching)
-    is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
-    return (AsyncCachedFunction if is_async else usual)(client, function, caching)
+    if _is_async_callable(function):
+        return AsyncCachedFunction(client, function, caching)
+    return default_wrapper(client, function, caching)
 
 
-class _Signature:
+def _is_async_callable(function: Any) -> bool:
+    """Return whether this is an ``async def`` function, or an object with an async ``__call__``."""
+    if inspect.iscoroutinefunction(function):
+        return True
+    return inspect.iscoroutinefunction(type(function).__call__)
+
+
+class _SignatureDescriptor:
     """The ``__signature__`` of a cached function, which leaves out the instance of a method.
 
-    With a property in its place, `inspect.signature` would fail for the class.
+    This is not a property, because `inspect.signature` would then fail for the wrapper's class.
     """
 
-    def __get__(self, cached: _Cached | None, owner: type) -> Any:
-        if cached is None:
+    def __get__(self, cached: _CachedBase | None, owner: type) -> Any:
+        """Return the signature that `inspect.signature` should report for a cached function."""
+        if cached is None:  # accessed on the class
             return None
+
+        # For a bound method, let `inspect` drop the ``self`` parameter as it normally does.
         if cached._bound_args:
-            unbound: Any = cached._view((), "call")
+            unbound: Any = cached._make_view(bound_args=())
             return inspect.signature(MethodType(unbound, *cached._bound_args))
         if inspect.ismethod(cached.__wrapped__):
             return inspect.signature(cached.__wrapped__)
+
+        # Unless a signature was assigned, `inspect` should fall back to ``__wrapped__``.
         if "__signature__" not in vars(cached):
             raise AttributeError("__signature__")
         return vars(cached)["__signature__"]
 
-    def __set__(self, cached: _Cached, signature: object) -> None:
+    def __set__(self, cached: _CachedBase, signature: object) -> None:
         vars(cached)["__signature__"] = signature
 
 
-def _of_original(name: str) -> Any:
+def _forwarding_property(name: str) -> Any:
     """Return a property that forwards an attribute such as ``__code__`` to the wrapped function."""
 
-    def get(cached: _Cached) -> Any:
-        has_code = inspect.isfunction(cached.__wrapped__) or inspect.ismethod(cached.__wrapped__)
-        if not has_code or autoreload.is_patching(sys._getframe(1)):
+    def get_attribute(cached: _CachedBase) -> Any:
+        original = cached.__wrapped__
+        if not (inspect.isfunction(original) or inspect.ismethod(original)):
             raise AttributeError(name)
-        return getattr(cached.__wrapped__, name)
 
-    return property(get)
+        # IPython's autoreload must not mistake the wrapper for a function that it can patch.
+        if autoreload.is_patching(caller=sys._getframe(1)):
+            raise AttributeError(name)
+        return getattr(original, name)
+
+    return property(get_attribute)
 
 
-class _Cached(Tracked):
+def _is_importable_by_name(function: Callable[..., Any]) -> bool:
+    """Return whether a function's module and qualified name lead back to it, as pickle requires."""
+    target: Any = sys.modules.get(function.__module__)
+    for attribute in function.__qualname__.split("."):
+        target = getattr(target, attribute, None)
+    return target is function
+
+
+def _declare_as_class_variable(model: type, name: str, method: object) -> None:
+    """Keep a pydantic model from treating a cached method as a data field.
+
+    Pydantic assumes that everything except a plain function is data. It would reject a public
+    method, and remove a private one from the class, so that a base class's method runs instead.
+    """
+    setattr(model, name, method)  # older versions of pydantic have removed it already
+    with suppress(NameError):  # since Python 3.14, this evaluates forward references
+        model.__annotations__.setdefault(name, ClassVar)
+
+
+class _CachedBase(Tracked):
     """The base of both kinds of cached function: wrapping, method binding and pickling.
 
     Attributes:
-        _run: Runs a procedure on the client.
+        _runner: Runs the function's cache operations on the client.
         _bound_args: The instance, if this is a bound method; it precedes each call's arguments.
-        _verb: What a call does: ``call``, or ``refresh``.
+        _is_refresh: Whether a call recomputes the result even if one is cached.
         __made_of__: Returns the client, function and options from which this object can be rebuilt.
     """
 
     # Slots keep these out of ``__dict__``, which `functools.wraps` copies into the wrapper of an
     # outer decorator. That wrapper may be pickled by value, with all its attributes.
-    __slots__ = ("_bound_args", "_run", "_verb")
+    __slots__ = ("_bound_args", "_is_refresh", "_runner")
     __wrapped__: Callable[..., Any]
     __name__: str
     __qualname__: str
     __made_of__: Callable[[], tuple[Any, Any, Caching]]  # fingerprints skip dunder attributes
 
-    def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
+    def __init__(
+        self, client: BaseClient[Any], function: Callable[..., Any], caching: Caching
+    ) -> None:
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
-        runs_on = for_event_loops(client) if isinstance(self, AsyncCachedFunction) else client
-        self._run = Runner(runs_on, function, UncachedCalls(function, _BUG), {})
         self._bound_args: tuple[Any, ...] = ()
-        self._verb = "call"
+        self._is_refresh = False
+
+        # Give this closure an importable name, so that `__getstate__` can pickle it by reference.
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
-        with bugs.tolerating_bugs(self._run.calls.caveats):
+
+        # Start with a runner that bypasses the cache, which remains if the setup below hits a bug.
+        io_client = async_client_of(client) if isinstance(self, AsyncCachedFunction) else client
+        uncached_calls = UncachedCalls(function, _DECORATION_FAILED)
+        self._runner = Runner(io_client, function, uncached_calls, script_globals={})
+
+        with bugs.tolerating_bugs(uncached_calls.caveats):
             adopt_package(function)
             autoreload.add_rules()
+
+            # Record which script defines the function, unless it came with that from a pickle.
             caching = replace(caching, home=caching.home or home_of(function))
-            calls = calls_of(api_of(client), function, caching, hits_of(client))
+            calls = calls_of(api_of(client), function, caching, hit_reporter_of(client))
             if module_of(self) == SCRIPT:  # its classes may be pickled before this function
                 label_script_classes()
-            self._run = Runner(runs_on, function, calls, script_of(function))
+            self._runner = Runner(io_client, function, calls, script_globals=script_of(function))
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         # Celery checks a task's arguments against those of ``__call__``, and would demand ``self``.
-        if call := vars(cls).get("__call__"):
-            call.__signature__ = inspect.signature(lambda *args, **kwargs: None)
+        call_method = vars(cls).get("__call__")
+        if call_method is not None:
+            call_method.__signature__ = inspect.signature(lambda *args, **kwargs: None)
 
     def __set_name__(self, owner: type, name: str) -> None:
         """Prepare the class in whose body this cached method is defined."""
-        path = f"{owner.__qualname__}.{name}"
-        if getattr(self, "__qualname__", "") != path:
-            return
-        # pydantic takes all but plain functions for data. It would refuse a public method, and
-        # remove a private one from the class, so that the method of a base class runs instead.
+        qualified_name = f"{owner.__qualname__}.{name}"
+        if getattr(self, "__qualname__", "") != qualified_name:
+            return  # the function was defined elsewhere, and is only assigned in this class
+
         if derives_from(owner, "pydantic.main:BaseModel"):
-            setattr(owner, name, self)  # older versions have removed it already
-            with suppress(NameError):  # since Python 3.14, this evaluates forward references
-                owner.__annotations__.setdefault(name, ClassVar)
-        # Workers get a script's class pickled by value, and need its label to derive the same keys.
-        # `__getstate__` would be too late: a class is pickled before its methods.
-        if module_of(owner) == SCRIPT and "<locals>" not in path:
-            with bugs.tolerating_bugs(self._run.calls.caveats):
+            _declare_as_class_variable(owner, name, self)
+
+        # A worker process receives a script's class as a copy, which no longer knows its script.
+        # Label the class with its origin now, so that the worker derives the same cache keys.
+        # `__getstate__` would be too late, because a class is pickled before its methods.
+        is_defined_in_function = "<locals>" in qualified_name
+        if module_of(owner) == SCRIPT and not is_defined_in_function:
+            with bugs.tolerating_bugs(self._runner.calls.caveats):
                 label_script_class(owner)
 
-    __signature__ = _Signature()
-    __code__ = _of_original("__code__")
-    __closure__ = _of_original("__closure__")
-    __defaults__ = _of_original("__defaults__")
-    __kwdefaults__ = _of_original("__kwdefaults__")
+    __signature__ = _SignatureDescriptor()
+    __code__ = _forwarding_property("__code__")
+    __closure__ = _forwarding_property("__closure__")
+    __defaults__ = _forwarding_property("__defaults__")
+    __kwdefaults__ = _forwarding_property("__kwdefaults__")
 
     @property
     def __globals__(self) -> dict[str, Any]:
         """The original function's globals, in which frameworks resolve string annotations."""
         return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
 
-    def _heading(self) -> str:
+    def _format_signature(self) -> str:
         """Return ``name(parameters)``, without the defaults, which may be large or secret."""
-        names = signature_of(self.__wrapped__, follow_wrapped=True).parameters
+        parameters = signature_of(self.__wrapped__, follow_wrapped=True).parameters
         name = getattr(self, "__qualname__", type(self.__wrapped__).__name__)
-        return f"{name}({', '.join(names)})"
+        return f"{name}({', '.join(parameters)})"
 
     def __eq__(self, other: object) -> bool:
         """Compare like bound methods: by the function, and by the identity of the instance."""
         if type(other) is not type(self):
             return NotImplemented
-        instances = [list(map(id, view._bound_args)) for view in (self, other)]
-        return vars(self) is vars(other) and instances[0] == instances[1]
+
+        is_same_function = vars(self) is vars(other)  # all views of a function share one dict
+        our_instances = [id(instance) for instance in self._bound_args]
+        their_instances = [id(instance) for instance in other._bound_args]
+        return is_same_function and our_instances == their_instances
 
     def __hash__(self) -> int:
         # Pickle may hash this object before restoring its state. Only the dict's id is stable.
         return id(vars(self))
 
     def __repr__(self) -> str:
-        return f"<cached function {self._heading()}>"
+        return f"<cached function {self._format_signature()}>"
 
     def _repr_html_(self) -> str:
         """Return a summary for notebooks. This does no I/O, so it can neither wait nor fail."""
-        client, _, caching = self.__made_of__()
-        facts = {"client": client, "ttl": api_of(client).ttl_of(caching.ttl)}
-        facts |= {name: value for name in _SHOWN_OPTIONS if (value := getattr(caching, name))}
-        facts["see also"] = ".results(), .explain(...), .invalidate(...), .clear()"
-        return summary_html("Cached function", self._heading(), facts)
+        client, _function, caching = self.__made_of__()
 
-    def _bound(self, instance: object) -> Self:
-        """Return a copy that passes ``instance`` as the first argument.
+        rows = {"client": client, "ttl": api_of(client).ttl_of(caching.ttl)}
+        for option in _OPTIONS_IN_SUMMARY:
+            value = getattr(caching, option)
+            if value:
+                rows[option] = value
+        rows["see also"] = ".results(), .explain(...), .invalidate(...), .clear()"
+
+        return summary_html("Cached function", self._format_signature(), rows)
+
+    def _bind(self, instance: object) -> Self:
+        """Return a view that passes ``instance`` as the first argument, like a bound method.
 
         Return ``self`` on access through the class, or if the method is bound already.
         """
         if instance is None or self._bound_args:
             return self
-        return self._view((instance,), self._verb)
+        return self._make_view((instance,), self._is_refresh)
 
-    def _all_args(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _prepend_instance(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return ``args`` preceded by the instance, if this is a bound method.
 
         Methods such as `invalidate` need these arguments to identify a cached call.
@@ -253,16 +313,16 @@ class _Cached(Tracked):
             require_class(self, args)
         return self._bound_args + args
 
-    def _view(self, bound_args: tuple[Any, ...], verb: str) -> Self:
-        """Return a copy with other bound arguments, whose calls do ``verb`` (call or refresh).
+    def _make_view(self, bound_args: tuple[Any, ...], is_refresh: bool = False) -> Self:
+        """Return a copy of this wrapper that has other bound arguments, or always recomputes.
 
         The copy shares all other state, so it is updated too when the function is reloaded.
         """
         view = object.__new__(type(self))
         view.__dict__ = self.__dict__
-        view._run = self._run
+        view._runner = self._runner
         view._bound_args = bound_args
-        view._verb = verb
+        view._is_refresh = is_refresh
         return view
 
     def _stands_for(self) -> object:
@@ -270,59 +330,70 @@ class _Cached(Tracked):
 
         That is the original function, the bound instance, and the options that affect its keys.
         """
-        caching = self.__made_of__()[2]
+        _client, _function, caching = self.__made_of__()
         return self.__wrapped__, self._bound_args, caching.key, caching.version
 
     def _tracking(self) -> Tracking:
-        return self._run.calls.tracking
+        return self._runner.calls.tracking
 
     def _become(self, new: Any) -> None:
         vars(self).update(vars(new))
-        vars(self._run).update(vars(new._run))
+        vars(self._runner).update(vars(new._runner))
 
     def _has_custom_key(self) -> bool:
-        return self.__made_of__()[2].key is not None
+        _client, _function, caching = self.__made_of__()
+        return caching.key is not None
 
     def __getstate__(self) -> tuple[Any, ...]:
-        """Return the state to pickle.
+        """Return the state to pickle: the bound instance, the recipe, and added attributes.
 
-        The client, the function and the options are pickled by reference if the function can be
-        found by its module and name, and otherwise by value.
+        The recipe is the client, the original function and the options from which `__setstate__`
+        rebuilds this wrapper. The instance must come before it. Otherwise, if the method refers to
+        its own class, unpickling would reach the method again while its recipe is incomplete.
         """
         label_script_classes()
+
         # Pickle stores a function by name, but the original function's name now leads to this
-        # object, so pickle would refuse it. `__made_of__` has a name of its own that does resolve.
-        # If the other process could not import that name, as with a script and joblib's workers,
-        # cloudpickle stores `__made_of__` by value, with its closure.
-        found: Any = sys.modules.get(self.__made_of__.__module__)
-        for name in self.__made_of__.__qualname__.split("."):
-            found = getattr(found, name, None)
-        # The instance comes first. Otherwise, if the method names its class, the loader would meet
-        # the class's own copy of the method inside `__made_of__`, while that is still incomplete.
-        if found is not self.__made_of__:
-            return self._bound_args, self.__made_of__(), self._added_attributes()
-        found.__dict__ = self._added_attributes()  # as with any function, sent only by value
-        return self._bound_args, found, {}
+        # wrapper, so pickle would refuse it. Instead we pickle `__made_of__`, the closure that
+        # returns the recipe, which has a name of its own. If the other process cannot import that
+        # name, as with a script, cloudpickle copies the closure along with its attributes.
+        get_recipe = self.__made_of__
+        if _is_importable_by_name(get_recipe):
+            get_recipe.__dict__ = self._added_attributes()
+            return self._bound_args, get_recipe, {}
+
+        return self._bound_args, get_recipe(), self._added_attributes()
 
     def _added_attributes(self) -> dict[str, Any]:
-        copied = getattr(self.__wrapped__, "__dict__", {})
-        return {
-            name: value
-            for name, value in vars(self).items()
-            if name not in _SET_BY_INIT and (name not in copied or copied[name] is not value)
-        }
+        """Return the attributes that were set on this wrapper after it was created."""
+        original_attributes = getattr(self.__wrapped__, "__dict__", {})
+
+        added = {}
+        for name, value in vars(self).items():
+            is_copied = name in original_attributes and original_attributes[name] is value
+            if not is_copied and name not in _ATTRIBUTES_SET_BY_INIT:
+                added[name] = value
+        return added
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        bound_args, origin, added = state
-        _Cached.__init__(self, *(origin() if callable(origin) else origin))
+        """Rebuild this wrapper from the state that `__getstate__` has returned."""
+        bound_args, recipe, added_attributes = state
+
+        # The recipe is either the constructor's arguments, or a closure that returns them.
+        if callable(recipe):
+            client, function, caching = recipe()
+            _CachedBase.__init__(self, client, function, caching)
+            self.__made_of__ = recipe
+            added_attributes = vars(recipe)  # in this form, the closure carries them
+        else:
+            client, function, caching = recipe
+            _CachedBase.__init__(self, client, function, caching)
+
         self._bound_args = bound_args
-        if callable(origin):
-            self.__made_of__ = origin
-            added = vars(origin)
-        vars(self).update(added)
+        vars(self).update(added_attributes)
 
 
-class CachedFunction(_Cached, Generic[P, T]):
+class CachedFunction(_CachedBase, Generic[P, T]):
     """A function decorated with `Client.cached`.
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
@@ -330,8 +401,9 @@ class CachedFunction(_Cached, Generic[P, T]):
     warns; pass ``hash_by`` or ``ignore`` to the decorator in that case.
     """
 
-    # Type checkers ignore `classmethod` and `staticmethod` here, so the first parameter tells the
-    # kind of method: it takes anything (unknown), the class, the instance, or neither (static).
+    # Type checkers ignore `classmethod` and `staticmethod` here, so these overloads infer the kind
+    # of method from its first parameter, which may accept anything (the kind is unknown), the
+    # class, the instance, or neither of them (a static method).
     @overload
     def __get__(  # type: ignore[misc]
         self: Callable[Concatenate[_Unrelated, Q], Any], instance: object, owner: type
@@ -350,25 +422,29 @@ class CachedFunction(_Cached, Generic[P, T]):
     def __get__(self, instance: object, owner: type) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind as a method: the instance becomes the first argument of every call."""
-        return self._bound(instance)
+        return self._bind(instance)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        # The function is called right here: a helper would add a frame to each level of recursion.
-        runner = self._run
-        procedure: Any = runner.begin(self._verb, self._bound_args + args, kwargs)
-        if procedure is None:
+        # Hot path. The function is called directly from here, because a helper would add a stack
+        # frame to each level of a recursion.
+        runner = self._runner
+        cache_work: Any = runner.begin(self._bound_args + args, kwargs, self._is_refresh)
+        if cache_work is None:  # this call cannot use the cache
             return cast(T, self.__wrapped__(*self._bound_args, *args, **kwargs))
+
         try:
-            step = runner.advance(procedure)
-            while type(step) is Compute:
-                call: Any = step.function
-                step = runner.advance(procedure, call.func(*call.args, **call.keywords))
+            # The outcome is the final result, or on a miss a request to run the function.
+            outcome = runner.advance(cache_work)
+            while type(outcome) is Compute:
+                call: Any = outcome.function  # a partial, unpacked here to save its stack space
+                outcome = runner.advance(cache_work, call.func(*call.args, **call.keywords))
         except BaseException as error:
-            if procedure.gi_suspended:
-                runner.abandon(procedure, error)
+            # If the function raised, the cache is still waiting for its result, and may hold locks.
+            if cache_work.gi_suspended:
+                runner.abandon(cache_work, error)
             raise
-        return cast(T, step)
+        return cast(T, outcome)
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function now, cache the result, and return it.
@@ -376,7 +452,8 @@ class CachedFunction(_Cached, Generic[P, T]):
         The result replaces that of any call that started earlier, even one that is still
         running.
         """
-        return self._view((), "refresh")(*self._all_args(args), **kwargs)
+        recompute = self._make_view(bound_args=(), is_refresh=True)
+        return recompute(*self._prepend_instance(args), **kwargs)
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
@@ -387,54 +464,58 @@ class CachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(self._run(self._run.calls.invalidate(self._all_args(args), kwargs)))
+        procedure = self._runner.calls.invalidate(self._prepend_instance(args), kwargs)
+        return bool(self._runner.run(procedure))
 
     def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
         Cluster failures are raised even with ``on_error="miss"``.
         """
-        self._run(self._run.calls.clear())
+        self._runner.run(self._runner.calls.clear())
 
     def prune(self, *, older_than: Duration = 0, dry_run: bool = False) -> int:
-        """Delete the results of earlier code.
+        """Delete the results of earlier versions of the function.
 
-        Earlier code has other code, globals or closure variables than the function has now. A hit
-        on any of its results keeps all of them. Results with a custom ``key`` stay.
+        An earlier version is one whose code, globals or closure variables differ from the current
+        ones. A hit on any result of a version counts as a use of that version, and so protects all
+        of its results. Results with a custom ``key`` are never deleted.
 
         Args:
-            older_than: For how long the code must have been unused. Pass ``"30d"`` or so to keep
-                the results of other branches.
-            dry_run: Only count the results.
+            older_than: How long a version must have been unused. Pass a duration such as ``"30d"``
+                to keep the results of other branches that are still in use.
+            dry_run: Count the results without deleting them.
 
         Returns:
             The number of results deleted.
 
         Raises:
-            Unavailable: An outage hides some results, so it is not known which code is in use.
+            Unavailable: An outage hides some results, so it is unknown which versions are in use.
         """
-        return int(self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
+        procedure = self._runner.calls.prune(older_than, is_dry=dry_run)
+        return int(self._runner.run(procedure))
 
     def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
-        """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = self._run(self._run.calls.explain(self._all_args(args), kwargs))
-        return told
+        """Report whether this call would be a hit, and if not why, without running the function."""
+        procedure = self._runner.calls.explain(self._prepend_instance(args), kwargs)
+        explanation: Explanation = self._runner.run(procedure)
+        return explanation
 
     def results(self) -> list[CachedResult]:
         """List the stored results, newest first. The list prints as a table."""
-        found: list[CachedResult] = self._run(self._run.calls.results())
-        return found
+        results: list[CachedResult] = self._runner.run(self._runner.calls.results())
+        return results
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster.
 
         To remove a result, use `invalidate`: without ``key=``, a call may have several keys.
         """
-        return self._run.at_once(self._run.calls.key_for, self._all_args(args), kwargs)
+        return self._runner.key_for(self._prepend_instance(args), kwargs)
 
 
-class AsyncCachedFunction(_Cached, Generic[P, T]):
-    """A coroutine function decorated with the ``cached`` of any client. See `CachedFunction`."""
+class AsyncCachedFunction(_CachedBase, Generic[P, T]):
+    """A coroutine function decorated with any client's ``cached``. See `CachedFunction`."""
 
     @overload
     def __get__(  # type: ignore[misc]
@@ -454,30 +535,35 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
     def __get__(self, instance: object, owner: type) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind as a method: the instance becomes the first argument of every call."""
-        return self._bound(instance)
+        return self._bind(instance)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        runner = self._run
-        procedure: Any = runner.begin(self._verb, self._bound_args + args, kwargs)
-        if procedure is None:
-            value = self.__wrapped__(*self._bound_args, *args, **kwargs)
-            return cast(T, await value if inspect.isawaitable(value) else value)
+        runner = self._runner
+        cache_work: Any = runner.begin(self._bound_args + args, kwargs, self._is_refresh)
+        if cache_work is None:  # this call cannot use the cache
+            result = self.__wrapped__(*self._bound_args, *args, **kwargs)
+            if inspect.isawaitable(result):
+                result = await result
+            return cast(T, result)
+
         try:
-            step = await runner.advance(procedure)
-            while type(step) is Compute:
-                value = step.function()
-                if inspect.isawaitable(value):
-                    value = await value
-                step = await runner.advance(procedure, value)
-        except GeneratorExit:  # the task was dropped, and can await nothing more
-            procedure.close()
+            # The outcome is the final result, or on a miss a request to run the function.
+            outcome = await runner.advance(cache_work)
+            while type(outcome) is Compute:
+                result = outcome.function()
+                if inspect.isawaitable(result):
+                    result = await result
+                outcome = await runner.advance(cache_work, result)
+        except GeneratorExit:  # the task is being garbage-collected, and can no longer await
+            cache_work.close()
             raise
         except BaseException as error:
-            if procedure.gi_suspended:
-                await runner.abandon(procedure, error)
+            # If the function raised, the cache is still waiting for its result, and may hold locks.
+            if cache_work.gi_suspended:
+                await runner.abandon(cache_work, error)
             raise
-        return cast(T, step)
+        return cast(T, outcome)
 
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function now, cache the result, and return it.
@@ -485,7 +571,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         The result replaces that of any call that started earlier, even one that is still
         running.
         """
-        return await self._view((), "refresh")(*self._all_args(args), **kwargs)
+        recompute = self._make_view(bound_args=(), is_refresh=True)
+        return await recompute(*self._prepend_instance(args), **kwargs)
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
@@ -496,44 +583,48 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(await self._run(self._run.calls.invalidate(self._all_args(args), kwargs)))
+        procedure = self._runner.calls.invalidate(self._prepend_instance(args), kwargs)
+        return bool(await self._runner.run(procedure))
 
     async def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
         Cluster failures are raised even with ``on_error="miss"``.
         """
-        await self._run(self._run.calls.clear())
+        await self._runner.run(self._runner.calls.clear())
 
     async def prune(self, *, older_than: Duration = 0, dry_run: bool = False) -> int:
-        """Delete the results of earlier code.
+        """Delete the results of earlier versions of the function.
 
-        Earlier code has other code, globals or closure variables than the function has now. A hit
-        on any of its results keeps all of them. Results with a custom ``key`` stay.
+        An earlier version is one whose code, globals or closure variables differ from the current
+        ones. A hit on any result of a version counts as a use of that version, and so protects all
+        of its results. Results with a custom ``key`` are never deleted.
 
         Args:
-            older_than: For how long the code must have been unused. Pass ``"30d"`` or so to keep
-                the results of other branches.
-            dry_run: Only count the results.
+            older_than: How long a version must have been unused. Pass a duration such as ``"30d"``
+                to keep the results of other branches that are still in use.
+            dry_run: Count the results without deleting them.
 
         Returns:
             The number of results deleted.
 
         Raises:
-            Unavailable: An outage hides some results, so it is not known which code is in use.
+            Unavailable: An outage hides some results, so it is unknown which versions are in use.
         """
-        return int(await self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
+        procedure = self._runner.calls.prune(older_than, is_dry=dry_run)
+        return int(await self._runner.run(procedure))
 
     async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
-        """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = await self._run(self._run.calls.explain(self._all_args(args), kwargs))
-        return told
+        """Report whether this call would be a hit, and if not why, without running the function."""
+        procedure = self._runner.calls.explain(self._prepend_instance(args), kwargs)
+        explanation: Explanation = await self._runner.run(procedure)
+        return explanation
 
     async def results(self) -> list[CachedResult]:
         """List the stored results, newest first. The list prints as a table."""
-        found: list[CachedResult] = await self._run(self._run.calls.results())
-        return found
+        results: list[CachedResult] = await self._runner.run(self._runner.calls.results())
+        return results
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._run.at_once(self._run.calls.key_for, self._all_args(args), kwargs)
+        return self._runner.key_for(self._prepend_instance(args), kwargs)

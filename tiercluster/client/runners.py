@@ -1,7 +1,9 @@
-"""Runs the procedures of a cached function, and stops them where the function is to be called.
+"""Runs the cache's side of a call to a cached function, pausing when the function itself must run.
 
-The decorator's object makes that call itself. So the function has one frame of ours above it, and
-its exception passes through no generator. See docs/design/calls.md#doing-no-harm.
+The cache's work is a *procedure*: a generator that yields its I/O steps. When it yields `Compute`,
+the decorator's wrapper calls the user's function directly. That way, we add only one frame to the
+stack, and the function's exceptions do not pass through our generators. See
+docs/design/calls.md#doing-no-harm.
 
     begin --> advance --a result--> return it
                 ^  '--a `Compute`--> the caller runs the function --it raises--> abandon
@@ -13,9 +15,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial, reduce
+from functools import partial
 from operator import methodcaller
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import NEAR_RECURSION_LIMIT, FunctionFailed
@@ -25,15 +27,13 @@ from tiercluster.memoize.code.origins import signature_of
 from tiercluster.memoize.keys.arguments import fits
 from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.values.classes import Scope, current_scope
+from tiercluster.values.keys import Key
 
-from .setup import Handle, resumer_of, runner_of
-
-T = TypeVar("T")
+from .setup import BaseClient, resumer_of, runner_of
 
 MIN_FREE_FRAMES: Final = 60  # for the cache's own work; with fewer, a call runs uncached
 
-_NESTED: Any = reduce(lambda inner, _: (inner,), range(MIN_FREE_FRAMES), tuple[Any, ...]())
-_FALSE_SIGNATURE = Caveat(
+_MISLEADING_SIGNATURE = Caveat(
     "runs without the cache: its arguments do not fit its signature",
     remedy="Put the decorator below the one that changes the arguments",
 )
@@ -46,119 +46,153 @@ class _Interrupted(BaseException):
 class Runner:
     """Drives the cache lookups and writes of one cached function on a client.
 
-    ``calls`` builds that work as procedures: generators that yield their I/O. Each runs in a new
-    `Scope`, the context in which classes of the user's script are looked up.
+    On an `AsyncClient`, the methods that perform I/O return coroutines.
 
-    On an `AsyncClient`, the methods that carry out steps return coroutines.
+    Args:
+        client: The client that performs the I/O.
+        function: The original function.
+        calls: Builds the procedures for calls, invalidations and so on.
+        script_globals: The globals of the script that defines the function; empty for a module.
     """
 
     def __init__(
         self,
-        client: Handle[Any],
+        client: BaseClient[Any],
         function: Callable[..., Any],
         calls: CachedCalls | UncachedCalls,
-        script: Mapping[str, Any],
+        script_globals: Mapping[str, Any],
     ) -> None:
         self.calls = calls
         self._function = function
         self._run = runner_of(client)
         self._resume = resumer_of(client)
-        self._script = script
-        self._copies: dict[str, type] = {}
+        self._script_globals = script_globals
+        self._class_copies: dict[str, type] = {}
 
-    def __call__(self, procedure: Procedure[Any]) -> Any:
+    def run(self, procedure: Procedure[Any]) -> Any:
         """Run cache work that never calls the user's function, such as an invalidation."""
-        return self._run(self._scoped(procedure))
+        return self._run(self._run_in_new_scope(procedure))
 
-    def at_once(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a helper that needs no cache I/O, and then log the cached function's warnings.
-
-        The helper runs in a new `Scope`, so that it can find the classes of the user's script.
-        """
-        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
+    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
+        """Derive the cache key of a call without any cache I/O, and log any warnings."""
+        # The scope lets the hashing of arguments find the classes that the user's script defines.
+        token = current_scope.set(Scope.of_new_call(self._script_globals, self._class_copies))
         try:
-            return function(*args)
+            return self.calls.key_for(args, kwargs)
         finally:
             current_scope.reset(token)
             self.calls.caveats.log()
 
-    def begin(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any] | None:
-        """Return the generator that performs a cached ``call`` or ``refresh``, not yet started.
+    def begin(self, args: Any, kwargs: dict[str, Any], is_refresh: bool) -> Procedure[Any] | None:
+        """Prepare a call of the cached function. With ``is_refresh``, it ignores a cached result.
 
-        None means that the caller must run the function uncached, as when the stack is nearly full.
+        Returns:
+            A generator to pass to `advance`, or None if the function must run without the cache.
 
         Raises:
-            NotCached: The function would run whatever is cached, and runs are forbidden.
+            NotCached: The function would have to run, but the user allows only cached results.
         """
-        if isinstance(self.calls, UncachedCalls):
-            self._check_run(self.calls.reason)
+        calls = self.calls
+        if isinstance(calls, UncachedCalls):  # for example, a generator function
+            self._check_run_allowed(calls.reason)
             return None
-        if verb == "refresh":
-            self._check_run("refresh() was called")
-        try:
-            _check_stack()
-        except RecursionError:
-            with suppress(RecursionError):
-                self._check_run("it was called near the recursion limit")
-                self.calls.caveats.add(NEAR_RECURSION_LIMIT)
-                self.calls.caveats.log()
-            return None
-        return self._scoped(self._fitted(verb, args, kwargs))
+        if is_refresh:
+            self._check_run_allowed("refresh() was called")
 
-    def advance(self, procedure: Procedure[Any], computed: Any = None) -> Any:
+        # The cache's own frames must not push a deep recursion over Python's limit.
+        try:
+            _check_stack_space()
+        except RecursionError:
+            with suppress(RecursionError):  # there may not even be room to log a warning
+                self._check_run_allowed("it was called near the recursion limit")
+                calls.caveats.add(NEAR_RECURSION_LIMIT)
+                calls.caveats.log()
+            return None
+
+        cached_call = calls.refresh if is_refresh else calls.call
+        return self._run_in_new_scope(self._call_or_bypass_cache(cached_call, args, kwargs))
+
+    def advance(self, procedure: Procedure[Any], function_result: Any = None) -> Any:
         """Continue a cached call until it ends, or needs the user's function to be run.
 
-        ``computed`` is what the function has returned, if it was just run. Return the call's
-        result, or a `Compute` step that asks the caller to run the function.
+        Returns:
+            The call's result, or a `Compute` step that asks the caller to run the function and to
+            pass its result to this method.
         """
-        return self._resume(procedure, methodcaller("send", computed))
+        return self._resume(procedure, methodcaller("send", function_result))
 
     def abandon(self, procedure: Procedure[Any], error: BaseException) -> Any:
         """Let a cached call release its reserved keys and its locks after its function raised.
 
-        A substitute exception is thrown into the call's generator, so that ``error`` stays
-        untouched.
+        A substitute exception is thrown into the call's generator, so that the traceback of
+        ``error`` stays untouched.
         """
-        stand_in = FunctionFailed if isinstance(error, Exception) else _Interrupted
-        return self._resume(procedure, methodcaller("throw", stand_in))
+        substitute = FunctionFailed if isinstance(error, Exception) else _Interrupted
+        return self._resume(procedure, methodcaller("throw", substitute))
 
-    def _fitted(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any]:
-        """Run the cached call. If the arguments do not fit the signature, call the original.
+    def _call_or_bypass_cache(
+        self, cached_call: Callable[..., Procedure[Any]], args: Any, kwargs: dict[str, Any]
+    ) -> Procedure[Any]:
+        """Make a cached call, or call the original function if the arguments do not fit it.
 
-        Python then raises its usual TypeError.
+        With wrong arguments, the user then gets Python's usual TypeError instead of ours.
         """
         try:
-            return (yield from getattr(self.calls, verb)(args, kwargs))
+            return (yield from cached_call(args, kwargs))
         except TypeError:
-            if fits(signature_of(self._function, follow_wrapped=False), args, kwargs):
-                raise
-        self._check_run("its arguments do not fit its signature")
+            signature = signature_of(self._function, follow_wrapped=False)
+            if fits(signature, args, kwargs):
+                raise  # the error has another cause
+
+        self._check_run_allowed("its arguments do not fit its signature")
         result = yield Compute(partial(self._function, *args, **kwargs))
-        self.calls.caveats.add(_FALSE_SIGNATURE)
+
+        # The call worked after all, so another decorator must be advertising a wrong signature.
+        self.calls.caveats.add(_MISLEADING_SIGNATURE)
         return result
 
-    def _check_run(self, why: str) -> None:
-        switches.check_run_allowed(self.calls.caveats.function, why)
+    def _check_run_allowed(self, reason: str) -> None:
+        switches.check_run_allowed(self.calls.caveats.function, reason)
 
-    def _scoped(self, procedure: Procedure[Any]) -> Procedure[Any]:
-        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
+    def _run_in_new_scope(self, procedure: Procedure[Any]) -> Procedure[Any]:
+        """Run a procedure in a new `Scope`, and then log the warnings that it has collected.
+
+        The scope lets hashing and unpickling find the classes that the user's script defines.
+        """
+        token = current_scope.set(Scope.of_new_call(self._script_globals, self._class_copies))
         try:
             return (yield from procedure)
-        except (FunctionFailed, _Interrupted):  # the caller of `abandon` raises the real error
+        except (FunctionFailed, _Interrupted):
+            # `abandon` threw this substitute in, and its caller raises the real error.
             return None
         finally:
             try:  # noqa: SIM105 - `suppress` would cost each hit three calls
                 current_scope.reset(token)
-            except ValueError:  # an abandoned task is collected in another context
+            except ValueError:  # a dropped asyncio task is finalized in another context
                 pass
             self.calls.caveats.log()
 
 
-def _check_stack() -> None:
-    """Raise RecursionError unless there is room for `MIN_FREE_FRAMES` more calls."""
-    isinstance(None, _NESTED)  # recurses in C, and such calls count although they have no frames
+def _make_nested_tuple(depth: int) -> Any:
+    """Return an empty tuple inside ``depth`` others, such as ``(((),),)`` for a depth of 2."""
+    nested: tuple[Any, ...] = ()
+    for _ in range(depth):
+        nested = (nested,)
+    return nested
+
+
+_DEEPLY_NESTED_TUPLE = _make_nested_tuple(MIN_FREE_FRAMES)
+
+
+def _check_stack_space() -> None:
+    """Raise RecursionError unless there is room for `MIN_FREE_FRAMES` more nested calls."""
+    # Calls in C count against the recursion limit too, but have no frames that we could count.
+    # `isinstance` recurses in C once per level of the tuple, and so raises if there is no room.
+    isinstance(None, _DEEPLY_NESTED_TUPLE)
+
+    # For Python frames, check whether there is a frame so far up the stack.
     try:
         sys._getframe(sys.getrecursionlimit() - MIN_FREE_FRAMES)
-    except ValueError:  # the stack is not that deep
+    except ValueError:  # there is none, so the stack has room
         return
     raise RecursionError

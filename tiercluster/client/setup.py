@@ -1,6 +1,6 @@
-"""What `Client` and `AsyncClient` share: checked options, a namespace, a connection and threads.
+"""The base class of `Client` and `AsyncClient`: options, connections and background threads.
 
-Pickled clients name this module, `_unpickled` and `_Module`.
+Pickled clients refer to this module, `_unpickled` and `_Module` by name, so do not rename them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Self, TypedDict, TypeVar, Unpack, cast
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.local_secret import LocalSecret
@@ -49,13 +49,13 @@ from tiercluster.values.serialization import TTL, Serializer, SerializerName, Va
 from tiercluster.values.signed import HmacKey, find_secret
 
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
-from .sharing import Share, is_in_streamlit
+from .sharing import GroupMembership, is_in_streamlit
 
 if TYPE_CHECKING:
     from .cluster import ClusterCalls
 
 C = TypeVar("C", bound=Connection | AsyncConnection)
-H = TypeVar("H", bound="Handle[Any]")
+ClientT = TypeVar("ClientT", bound="BaseClient[Any]")
 
 # In a local cache, a larger value is always a file; for smaller ones see `Store.prefers_file`.
 MAX_LOCAL_ENTRY_BYTES = 2**20
@@ -70,7 +70,7 @@ _PATIENCE = {
 
 
 class LocalOptions(TypedDict, total=False):
-    """The arguments of `Client` that a local client has, too."""
+    """The arguments of `Client` that also apply to a local cache."""
 
     namespace: str
     default_ttl: TTL
@@ -92,12 +92,12 @@ class ClientOptions(LocalOptions, total=False):
 
 
 @shown_as("Client")
-class Handle(StandsFor, Generic[C]):
+class BaseClient(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 
     _store: Store
     _connection: C
-    _share: Share | None = None
+    _membership: GroupMembership | None = None  # set if equal clients share its connections
 
     def __init__(
         self,
@@ -115,15 +115,21 @@ class Handle(StandsFor, Generic[C]):
         hmac_key: HmacKey | None = None,
         proxy: str | None = None,
     ) -> None:
-        on_disk = disk_cache_options(disk_cache, disk_cache_size)
-        given = "" if credentials is None else os.fsdecode(credentials)
-        cluster = None
-        if isinstance(nodes, Store):
+        # This only validates the arguments and creates objects. The first call connects.
+        disk_options = disk_cache_options(disk_cache, disk_cache_size)
+        credentials_text = "" if credentials is None else os.fsdecode(credentials)
+
+        cluster_store = None
+        if isinstance(nodes, Store):  # `tiercluster.local` passes a ready-made store
             self._store = nodes
         else:
-            from .cluster import cluster_store  # noqa: PLC0415 - `local` needs no sockets
+            from .cluster import make_cluster_store  # noqa: PLC0415 - `local` needs no sockets
 
-            self._store = cluster = cluster_store(nodes, proxy, given, timeout, on_disk)
+            cluster_store = make_cluster_store(
+                nodes, proxy, credentials_text, timeout, disk_options
+            )
+            self._store = cluster_store
+
         options = make_options(
             self._store,
             namespace=namespace,
@@ -131,77 +137,97 @@ class Handle(StandsFor, Generic[C]):
             serializer=serializer,
             timeout=timeout,
             on_error=on_error,
-            disk_cache=on_disk,
+            disk_cache=disk_options,
             persist=persist,
         )
-        secret = find_secret(hmac_key, os.environ, hmac_key_in(given))
-        values = options.values
-        if (directory := self._store.directory) is not None:
-            secret = secret or LocalSecret(directory)
-            values = values.with_limit(MAX_LOCAL_ENTRY_BYTES)
-        options = replace(options, values=values, secret=secret)
-        self._connection = self._connect()
-        self._loop_connections: list[AsyncConnection] = []  # see `Client._for_event_loops`
-        self._retrier = DeleteRetrier(options)
-        self._prober = Prober(options)
-        swallowed = Swallowed(self._retrier, self._prober)
-        self._keeper = LockKeeper(self._store, swallowed.circuit_breaker)
-        self._hits = HitReporter(self._store, self._prober, options.timeout)
-        # Stop the threads even if the client is dropped without being closed.
-        for thread in (self._keeper, self._retrier, self._prober, self._hits):
-            weakref.finalize(self._connection, thread.stop_soon).atexit = False
-        if cluster is not None and on_disk is not None:
-            cluster.on_disk_error = partial(swallowed.note, consequence="read from the cluster")
-        self._setup(options, swallowed, options.namespace)
-        self._owns_connection = True
+        secret = find_secret(hmac_key, os.environ, hmac_key_in(credentials_text))
+        options = _with_local_defaults(replace(options, secret=secret))
+        self._set_up_connection_and_threads(options)
+
+        if cluster_store is not None and disk_options is not None:
+            cluster_store.on_disk_error = partial(
+                self._swallowed.note, consequence="read from the cluster"
+            )
+
+        # Streamlit reruns its script on every interaction, and never closes the clients.
         if is_in_streamlit():
             self._share_connections()
 
-    def _share_connections(self) -> None:
-        """Adopt the connections and threads of equal clients in this process.
+    def _set_up_connection_and_threads(self, options: Options) -> None:
+        """Give this client a connection and background threads of its own, which start lazily."""
+        self._connection = self._connect()
+        self._async_connections: list[AsyncConnection] = []  # see `Client._as_async_client`
 
-        A new client has opened nothing yet, so its own are simply dropped.
-        """
-        if self._share is not None:
-            return
-        options = self._options
-        settings = type(self), self._store, options.timeout, options.on_error, options.disk_cache
-        share = Share(settings, self.namespaced(""))
-        options = replace(options, store=share.lender._store)
-        self._borrow(share.lender, options, options.namespace)
-        self._share = share
+        self._delete_retrier = DeleteRetrier(options)
+        self._prober = Prober(options)
+        swallowed = Swallowed(self._delete_retrier, self._prober)
+        self._lock_keeper = LockKeeper(self._store, swallowed.circuit_breaker)
+        self._hit_reporter = HitReporter(self._store, self._prober, options.timeout)
+
+        # Stop the threads even if the client is garbage-collected without being closed.
+        for thread in (self._lock_keeper, self._delete_retrier, self._prober, self._hit_reporter):
+            finalizer = weakref.finalize(self._connection, thread.request_stop)
+            finalizer.atexit = False  # the threads have their own exit handlers
+
+        self._configure(options, swallowed, options.namespace)
         self._owns_connection = True
+
+    def _share_connections(self) -> None:
+        """Switch to the connections and threads of the clients that have the same settings.
+
+        The first such client in a process provides them. Call this only on a new client: it has
+        opened nothing yet, so its own connection can simply be dropped.
+        """
+        if self._membership is not None:
+            return
+
+        options = self._options
+        settings = (type(self), self._store, options.timeout, options.on_error, options.disk_cache)
+        # Offer the group a copy, so that the group does not keep this client alive.
+        membership = GroupMembership(settings, connection_owner=self.namespaced(""))
+
+        owner = membership.connection_owner
+        self._use_connections_of(owner, replace(options, store=owner._store), options.namespace)
+        self._membership = membership
+        self._owns_connection = True  # closing this client must leave the group
 
     def _connect(self) -> C:
         raise NotImplementedError
 
-    def _setup(self, options: Options, swallowed: Swallowed, name: bytes) -> None:
+    def _configure(self, options: Options, swallowed: Swallowed, namespace: bytes) -> None:
+        """Set this client's options and namespace, and the attributes that derive from them."""
         self._options = options
         self._patience = _PATIENCE[options.on_error]
         self._swallowed = swallowed
         # A shortcut, because every call checks whether this dict is empty.
         self._pending_invalidations = swallowed.unconfirmed.pending
-        self._api = Api(options, Space(name), swallowed, self._keeper.locks)
+        self._api = Api(options, Space(namespace), swallowed, self._lock_keeper.locks)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the client as its settings, without the secret that signs pickles.
+        """Pickle the client as its constructor arguments, leaving out the secret ``hmac_key``.
 
         The unpickled copies in one process share their connections.
         """
         options = self._options
-        serializer = options.serializer
+
+        # Pickle cannot store a module such as ``msgpack``, so store its name instead.
+        serializer: object = options.serializer
+        if isinstance(serializer, ModuleType):
+            serializer = _Module(serializer)
+
         arguments = {
             **self._store.arguments(),
             "namespace": self.namespace,
             "default_ttl": options.default_ttl,
-            "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
+            "serializer": serializer,
             "timeout": options.timeout,
             "on_error": options.on_error.value,
             "persist": options.persist,
         }
-        if on_disk := options.disk_cache:
-            arguments |= {"disk_cache": on_disk.given, "disk_cache_size": on_disk.size_bytes}
+        if options.disk_cache:
+            arguments["disk_cache"] = options.disk_cache.given
+            arguments["disk_cache_size"] = options.disk_cache.size_bytes
         return _unpickled, (type(self), arguments)
 
     @classmethod
@@ -228,7 +254,7 @@ class Handle(StandsFor, Generic[C]):
         arguments of the same names. All are optional.
 
         Args:
-            **defaults: Arguments of `Client`, for those that no variable sets.
+            **defaults: Arguments of `Client`, which apply unless a variable overrides them.
 
         Raises:
             ValueError: A variable has an invalid value.
@@ -242,8 +268,8 @@ class Handle(StandsFor, Generic[C]):
     def _repr_html_(self) -> str:
         """Return a summary for notebooks. This does no I/O, so it can neither wait nor fail."""
         options = self._options
-        stats = self._stats()
-        facts = {
+        stats = self._collect_stats()
+        rows = {
             "namespace": repr(self.namespace),
             "serializer": options.values.name,
             "default_ttl": options.default_ttl,
@@ -253,7 +279,7 @@ class Handle(StandsFor, Generic[C]):
             "misses": f"{stats.misses:,}",
             "errors": f"{stats.errors:,}",
         }
-        return summary_html(type(self).__name__, self._store.location, facts)
+        return summary_html(type(self).__name__, self._store.location, rows)
 
     def _stands_for(self) -> object:
         """Return what to hash when a cached function receives this client, or closes over it."""
@@ -273,20 +299,23 @@ class Handle(StandsFor, Generic[C]):
         Args:
             name: The namespace. It replaces this client's namespace; namespaces do not nest.
         """
-        other = object.__new__(type(self))
-        other._borrow(self, self._options, encode_namespace(name))
-        return other
+        client = object.__new__(type(self))
+        client._use_connections_of(self, self._options, encode_namespace(name))
+        return client
 
-    def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
-        self._store = lender._store
-        self._keeper = lender._keeper
-        self._hits = lender._hits
-        self._loop_connections = lender._loop_connections
-        self._share = lender._share
-        self._setup(options, lender._swallowed, namespace)
-        self._connection = lender._connection
-        self._retrier = lender._retrier
-        self._prober = lender._prober
+    def _use_connections_of(self, owner: Self, options: Options, namespace: bytes) -> None:
+        """Set up this client to use the connections and background threads of ``owner``."""
+        self._store = owner._store
+        self._connection = owner._connection
+        self._async_connections = owner._async_connections
+        self._membership = owner._membership
+
+        self._lock_keeper = owner._lock_keeper
+        self._hit_reporter = owner._hit_reporter
+        self._delete_retrier = owner._delete_retrier
+        self._prober = owner._prober
+
+        self._configure(options, owner._swallowed, namespace)
 
     def _run(self, procedure: Procedure[Any]) -> Any:
         raise NotImplementedError
@@ -294,12 +323,16 @@ class Handle(StandsFor, Generic[C]):
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
         raise NotImplementedError
 
-    def _for_event_loops(self) -> Handle[AsyncConnection]:
-        """Return the client on which this one's cached coroutine functions run."""
+    def _as_async_client(self) -> BaseClient[AsyncConnection]:
+        """Return the client on which this client's cached coroutine functions run."""
         raise NotImplementedError
 
-    def _cluster_calls(self, feature: str) -> ClusterCalls:
-        """Return the calls that only a cluster has, or raise NeedsCluster for ``feature``."""
+    def _require_cluster(self, feature: str) -> ClusterCalls:
+        """Return the calls that only a cluster supports.
+
+        Raises:
+            NeedsCluster: This is a local cache. The message names ``feature``.
+        """
         if self._store.directory is not None:
             raise NeedsCluster(
                 f"{feature} needs a cluster, and this is a local cache: run `tiercluster start`, "
@@ -310,77 +343,112 @@ class Handle(StandsFor, Generic[C]):
         return ClusterCalls(self._api)
 
     def _close(self) -> Procedure[None]:
-        if not self._owns_connection:
+        """Close this client, along with the connections and threads that no other client needs."""
+        if not self._owns_connection:  # for example, a client that `namespaced` returned
             return
-        if self._share is None or self._share.release():
-            yield from self._close_all()
-        else:
-            yield from self._leave_open(self._share.lender._connection)
 
-    def _leave_open(self, shared: C) -> Procedure[None]:
-        """Close this client, but leave open the connection ``shared``, which other clients use."""
+        if self._membership is None:
+            yield from self._close_connections_and_threads()
+            return
+
+        was_last_member = self._membership.leave()
+        if was_last_member:
+            yield from self._close_connections_and_threads()
+        else:
+            yield from self._detach_from(self._membership.connection_owner._connection)
+
+    def _detach_from(self, shared_connection: C) -> Procedure[None]:
+        """Close this client, but leave ``shared_connection`` open for the clients that use it."""
         self._owns_connection = False
         try:
-            yield from self._hits.report_all(self._hits.last_report_s)
+            yield from self._hit_reporter.flush(self._hit_reporter.final_report_timeout_s)
         finally:
-            if self._connection is shared:  # a twin has its own
+            # Later calls on this client must fail, so give it a private connection to close.
+            if self._connection is shared_connection:
                 self._connection = self._connect()
             self._connection.close()
-        yield from self._retrier.settle()
 
-    def _close_all(self) -> Procedure[None]:
+        yield from self._delete_retrier.wait_for_pending_deletes()
+
+    def _close_connections_and_threads(self) -> Procedure[None]:
+        """Give the background work a moment to finish, then stop the threads and disconnect."""
         try:
-            yield from self._prober.settle()
-            yield from self._hits.report_all(self._hits.last_report_s)
+            yield from self._prober.wait_for_queued_results()
+            yield from self._hit_reporter.flush(self._hit_reporter.final_report_timeout_s)
         finally:
-            self._prober.stop_soon()
-            self._hits.close()
-            self._keeper.close()
+            self._prober.request_stop()
+            self._hit_reporter.close()
+            self._lock_keeper.close()
+
             self._store.close_idle()
-            for connection in self._loop_connections:
+            for connection in self._async_connections:
                 connection.close()
             self._connection.close()
-        yield from self._retrier.close()
 
-    def _functions(self) -> Procedure[list[FunctionStats]]:
-        yield from self._hits.report_all(self._options.timeout)
-        return Table(FUNCTION_HEADINGS, (yield from Listing(self._api).stats()))
+        # Failed deletes are retried on a separate connection, so this can come last.
+        yield from self._delete_retrier.close()
 
-    def _stats(self) -> Stats:
-        each = [self._connection.counts(), *(other.counts() for other in self._loop_connections)]
-        counts = sum(each, Counts())
-        errors = self._swallowed.counts()
+    def _list_functions(self) -> Procedure[list[FunctionStats]]:
+        """List the cached functions, after reporting our own hits so that they are included."""
+        yield from self._hit_reporter.flush(self._options.timeout)
+        function_stats = yield from Listing(self._api).stats()
+        return Table(FUNCTION_HEADINGS, function_stats)
+
+    def _collect_stats(self) -> Stats:
+        """Add up the counters of all of this client's connections, blocking and async."""
+        connections: list[Connection | AsyncConnection] = [self._connection]
+        connections += self._async_connections
+        counts_per_connection = [connection.counts() for connection in connections]
+        totals = sum(counts_per_connection, start=Counts())
+        swallowed_errors = self._swallowed.counts()
+
         return Stats(
-            calls=counts.calls,
-            hits=counts.hits,
-            misses=counts.misses,
-            errors=sum(errors.values()),
-            swallowed=errors,
-            retries=counts.retries,
-            rerouted=counts.rerouted,
-            retries_denied=counts.retries_denied,
-            stale_maps=counts.stale_maps,
-            late_answers=counts.late_answers,
-            bad_answers=counts.bad_answers,
-            connections=counts.connections,
-            map_version=max(own.map_version for own in each),
+            calls=totals.calls,
+            hits=totals.hits,
+            misses=totals.misses,
+            errors=sum(swallowed_errors.values()),
+            swallowed=swallowed_errors,
+            retries=totals.retries,
+            rerouted=totals.rerouted,
+            retries_denied=totals.retries_denied,
+            stale_maps=totals.stale_maps,
+            late_answers=totals.late_answers,
+            bad_answers=totals.bad_answers,
+            connections=totals.connections,
+            map_version=max(counts.map_version for counts in counts_per_connection),
             unconfirmed=len(self._pending_invalidations),
         )
 
 
+def _with_local_defaults(options: Options) -> Options:
+    """Adapt the options to a local cache. The options of a cluster are returned unchanged.
+
+    A local cache stores large values as files sooner, and has a signing secret by default.
+    """
+    directory = options.store.directory
+    if directory is None:
+        return options
+
+    return replace(
+        options,
+        values=options.values.with_limit(MAX_LOCAL_ENTRY_BYTES),
+        secret=options.secret or LocalSecret(directory),
+    )
+
+
 # --- for cached functions and adapters ------------------------------------------------------------
-# Functions rather than methods, because they are no part of a client's public interface.
+# These are functions rather than methods, to keep them out of a client's public interface.
 
 
-def api_of(client: Handle[Any]) -> Api:
+def api_of(client: BaseClient[Any]) -> Api:
     return client._api
 
 
-def hits_of(client: Handle[Any]) -> HitReporter:
-    return client._hits
+def hit_reporter_of(client: BaseClient[Any]) -> HitReporter:
+    return client._hit_reporter
 
 
-def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
+def runner_of(client: BaseClient[Any]) -> Callable[[Procedure[Any]], Any]:
     """Return the function that runs a generator of cache I/O steps to its end on this client.
 
     For an `AsyncClient`, that function is async.
@@ -388,7 +456,7 @@ def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
     return client._run
 
 
-def resumer_of(client: Handle[Any]) -> Callable[[Procedure[Any], Resume], Any]:
+def resumer_of(client: BaseClient[Any]) -> Callable[[Procedure[Any], Resume], Any]:
     """Return the function that continues a generator of cache I/O steps on this client.
 
     It runs until the generator ends or asks for the user's function to be called (`Compute`), and
@@ -397,34 +465,41 @@ def resumer_of(client: Handle[Any]) -> Callable[[Procedure[Any], Resume], Any]:
     return client._resume
 
 
-def for_event_loops(client: Handle[Any]) -> Handle[AsyncConnection]:
-    return client._for_event_loops()
+def async_client_of(client: BaseClient[Any]) -> BaseClient[AsyncConnection]:
+    return client._as_async_client()
 
 
-def connection_of(client: Handle[C]) -> C:
+def connection_of(client: BaseClient[C]) -> C:
     return client._connection
 
 
-def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
-    """Return a client of the class ``kind`` that shares all but its connection with ``client``.
+def clone_client(
+    client: BaseClient[Any], client_class: type[ClientT], connection: object = None
+) -> ClientT:
+    """Return a ``client_class`` that shares everything with ``client`` except its connection.
 
-    The twin opens a new connection unless one is given.
+    For example, ``clone_client(client, AsyncClient)`` is an async version of a blocking client. The
+    clone uses ``connection`` if one is given, and otherwise opens a new one.
     """
-    twin = object.__new__(kind)
+    clone = object.__new__(client_class)
     # The shared threads stop when the original's connection is collected, so keep it alive.
-    vars(twin).update(vars(client), _twin=client)
-    twin._connection = connection or twin._connect()
-    return twin
+    vars(clone).update(vars(client), _cloned_from=client)
+    clone._connection = connection or clone._connect()
+    return clone
 
 
-def with_codec(client: H, codec: ValueCodec) -> H:
-    """Return a client with another codec, which shares the connections as `namespaced` does."""
-    values = codec.with_limit(client._options.values.max_entry_bytes)
-    serializer: Any = codec
-    options = replace(client._options, values=values, serializer=serializer)
-    other = client.namespaced(client.namespace)
-    other._setup(options, client._swallowed, client._api.space.name)
-    return other
+def with_codec(client: ClientT, codec: ValueCodec) -> ClientT:
+    """Return a client that encodes values with ``codec``, and shares the original's connections."""
+    max_entry_bytes = client._options.values.max_entry_bytes
+    options = replace(
+        client._options,
+        values=codec.with_limit(max_entry_bytes),
+        serializer=cast(Any, codec),
+    )
+
+    new_client = client.namespaced(client.namespace)
+    new_client._configure(options, client._swallowed, client._api.space.name)
+    return new_client
 
 
 # --- pickles --------------------------------------------------------------------------------------
@@ -437,11 +512,17 @@ class _Module:
         self.name = module.__name__
 
 
-def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
-    if isinstance(serializer := arguments["serializer"], _Module):
-        arguments = {**arguments, "serializer": import_module(serializer.name)}
+def _unpickled(client_class: type[BaseClient[C]], arguments: dict[str, Any]) -> BaseClient[C]:
+    """Recreate a pickled client from its constructor arguments."""
+    arguments = dict(arguments)
+
+    # Replace the placeholders for a serializer module, and for credentials that were not pickled.
+    if isinstance(arguments["serializer"], _Module):
+        arguments["serializer"] = import_module(arguments["serializer"].name)
     if isinstance(arguments["credentials"], FromEnvironment):
-        arguments = {**arguments, "credentials": credentials_in(os.environ)}
-    client = kind(**arguments)
+        arguments["credentials"] = credentials_in(os.environ)
+
+    # A worker unpickles a client for every task, and must not open new connections each time.
+    client = client_class(**arguments)
     client._share_connections()
     return client

@@ -13,57 +13,75 @@ from weakref import WeakSet, WeakValueDictionary
 
 from tiercluster.common.threads import fork_lock
 
-MAX_KEPT: Final = 8  # groups whose connections stay open for the next task, without any client
+# The connections of this many groups stay open even without a client, ready for the next task.
+MAX_RECENT_GROUPS: Final = 8
 
 
 class _Group:
-    """The clients with equal settings, which all use the connections of the client ``lender``."""
+    """The clients with equal settings, which all use the connections of ``connection_owner``."""
 
-    def __init__(self, settings: object, lender: Any) -> None:
+    def __init__(self, settings: object, connection_owner: Any) -> None:
         self.settings = settings
-        self.lender = lender
-        self.shares = WeakSet[Share]()
+        self.connection_owner = connection_owner
+        self.members = WeakSet[GroupMembership]()
 
 
-_groups = WeakValueDictionary[object, _Group]()
-_kept = deque[_Group]()
+_groups = WeakValueDictionary[object, _Group]()  # by settings
+_recent_groups = deque[_Group]()  # least recently joined first; this keeps them alive
 
 
-class Share:
-    """A client's membership in a group that shares connections, until released or collected.
+class GroupMembership:
+    """A client's membership in a group that shares connections.
+
+    It ends when the client leaves the group, or is garbage-collected.
 
     Args:
-        settings: Identifies the group.
-        lender: The client whose connections the group will use, if the group is new.
+        settings: Identifies the group, which is created if it does not exist.
+        connection_owner: The client whose connections the group will use, if the group is new.
     """
 
-    def __init__(self, settings: object, lender: Any) -> None:
-        new = _Group(settings, lender)
+    def __init__(self, settings: object, connection_owner: Any) -> None:
+        new_group = _Group(settings, connection_owner)
         with fork_lock():
-            self._group = group = _groups.setdefault(settings, new)
-            group.shares.add(self)
-            if group in _kept:
-                _kept.remove(group)
-            _kept.append(group)
-            oldest = _kept.popleft() if len(_kept) > MAX_KEPT else None
-        del oldest  # only now: its finalizers wait for threads that may need the lock
-        self.lender = group.lender
+            self._group = _groups.setdefault(settings, new_group)
+            self._group.members.add(self)
+            evicted_group = _mark_as_recently_used(self._group)
 
-    def release(self) -> bool:
-        """Leave the group. True if no client is left, so that the caller must close everything."""
+        # Drop this reference outside the lock: its finalizers wait for threads that may need it.
+        del evicted_group
+        self.connection_owner = self._group.connection_owner
+
+    def leave(self) -> bool:
+        """Leave the group, and return whether this was its last member.
+
+        The last member is responsible for closing the shared connections.
+        """
         group = self._group
         with fork_lock():
-            group.shares.discard(self)
-            if group.shares:
+            group.members.discard(self)
+            if group.members:
                 return False
+
             if _groups.get(group.settings) is group:
                 del _groups[group.settings]
-            if group in _kept:
-                _kept.remove(group)
+            if group in _recent_groups:
+                _recent_groups.remove(group)
         return True
 
 
+def _mark_as_recently_used(group: _Group) -> _Group | None:
+    """Move a group to the end of the recent groups, and return the one that this evicts, if any."""
+    if group in _recent_groups:
+        _recent_groups.remove(group)
+    _recent_groups.append(group)
+
+    if len(_recent_groups) > MAX_RECENT_GROUPS:
+        return _recent_groups.popleft()
+    return None
+
+
 def is_in_streamlit() -> bool:
-    """Whether this thread runs the script of a Streamlit app."""
-    ask = getattr(sys.modules.get("streamlit.runtime.scriptrunner"), "get_script_run_ctx", None)
-    return ask is not None and ask(suppress_warning=True) is not None
+    """Return whether this thread is running the script of a Streamlit app."""
+    script_runner = sys.modules.get("streamlit.runtime.scriptrunner")
+    get_context = getattr(script_runner, "get_script_run_ctx", None)
+    return get_context is not None and get_context(suppress_warning=True) is not None

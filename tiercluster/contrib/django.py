@@ -17,7 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import salted_hmac
 
 from tiercluster import AsyncClient, Client
-from tiercluster.client.setup import twin_of
+from tiercluster.client.setup import clone_client
 from tiercluster.common.threads import fork_lock
 
 from .keys import KeyGlob, fit
@@ -40,7 +40,7 @@ def _clients(
     keys = [salted_hmac("tiercluster", "", key, algorithm="sha256").digest() for key in secrets]
     owner = connect(client_arguments(dict(options), "django", framework_keys=keys))
     client = owner.namespaced(owner.namespace)
-    return client, twin_of(client, AsyncClient)
+    return client, clone_client(client, AsyncClient)
 
 
 def _project_secrets() -> tuple[str | bytes, ...]:

@@ -10,7 +10,7 @@ from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import pickle_serializer
 
 from tiercluster import Client
-from tiercluster.client.setup import connection_of, twin_of
+from tiercluster.client.setup import clone_client, connection_of
 from tiercluster.errors import ValueTooLarge
 
 from .keys import fit
@@ -62,7 +62,7 @@ class TierclusterCache(BaseCache):
 
         They share their connections, which close once both clients are garbage-collected.
         """
-        owner = twin_of(self._lasting, Client)
+        owner = clone_client(self._lasting, Client)
         responses = owner.namespaced(owner.namespace)
         redirects = owner.namespaced(f"{owner.namespace}-redirects")
         weakref.finalize(redirects, id, responses).atexit = False  # keeps `responses` until then

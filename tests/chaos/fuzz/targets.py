@@ -16,7 +16,7 @@ from typing import Any
 from xxhash import xxh3_64_digest
 
 from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
-from tiercluster.client.cluster import report_of
+from tiercluster.client.cluster import decode_report
 from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.net.curve_keys import read_pair, read_public
 from tiercluster.cluster.protocol.codec import (
@@ -111,7 +111,7 @@ def plain(data: bytes) -> None:
     with contextlib.suppress(WireError):
         decode_plain(data)
     with contextlib.suppress(ProtocolError):
-        report_of(Report(data))
+        decode_report(Report(data))
     _round_trip(decode_status, encode_status, Report(data), ProtocolError)
     _round_trip(decode_usage, encode_usage, Report(data), ProtocolError)
 

@@ -19,7 +19,7 @@ from tests.harness.process import python_output
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import connection_of
-from tiercluster.client.sharing import MAX_KEPT
+from tiercluster.client.sharing import MAX_RECENT_GROUPS
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.errors import Unavailable
 
@@ -107,10 +107,10 @@ def test_copies_with_other_settings_or_credentials_share_nothing(tmp_path: Path)
 
 @pytest.mark.slow
 def test_only_the_newest_connections_wait_for_another_task() -> None:
-    clients = [Client(f"kept:{n + 1}") for n in range(MAX_KEPT + 1)]
+    clients = [Client(f"kept:{n + 1}") for n in range(MAX_RECENT_GROUPS + 1)]
     connections = [weakref.ref(connection_of(copied(one))) for one in clients]
     gc.collect()
-    assert [one() is not None for one in connections] == [False] + [True] * MAX_KEPT
+    assert [one() is not None for one in connections] == [False] + [True] * MAX_RECENT_GROUPS
 
 
 FORK = """

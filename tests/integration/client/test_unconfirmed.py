@@ -17,7 +17,7 @@ from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.client import background
-from tiercluster.client.setup import twin_of
+from tiercluster.client.setup import clone_client
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .client_world import once
@@ -39,7 +39,7 @@ INVALIDATIONS: dict[str, Callable[[Any], object]] = {
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background, "AGAIN_S", 0.01)
+    monkeypatch.setattr(background, "DELETE_RETRY_INTERVAL_S", 0.01)
 
 
 @pytest.fixture(params=["Client", "AsyncClient"])
@@ -120,7 +120,7 @@ def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(
     with (
         first,
         closing(asyncio.new_event_loop()) as loop,
-        closing(Blocking(loop, twin_of(first, AsyncClient) if is_twin else first)) as client,
+        closing(Blocking(loop, clone_client(first, AsyncClient) if is_twin else first)) as client,
     ):
         wait_until(lambda: client.set_many(dict.fromkeys("abcdef", 1)) == [], "it knows the map")
         triple.kill("n1")
@@ -136,7 +136,7 @@ def test_close_gives_up_in_the_end_and_logs_a_warning(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(background, "LAST_S", 0.05)
+    monkeypatch.setattr(background, "FINAL_RETRY_PERIOD_S", 0.05)
     with refusing(single["n1"]):
         lax.delete("key")
         lax.close()
@@ -155,7 +155,7 @@ def test_a_program_that_ends_tries_once_more(
     node.script(Kind.DELETE, once(REFUSAL, REFUSAL, then=node.answer))
     program = (
         "import os, sys; from tiercluster import Client; "
-        "from tiercluster.client import background; background.LAST_S = 60; "
+        "from tiercluster.client import background; background.FINAL_RETRY_PERIOD_S = 60; "
         f"client = Client(sys.argv[1], timeout=60, on_error='miss'); client.delete('key'); {end}"
     )
     python_output("-c", program, single.address)

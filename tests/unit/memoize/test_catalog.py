@@ -187,7 +187,7 @@ def test_hits_and_time_saved_add_up_over_clients(
     with Client(served.address, namespace=cache.namespace, timeout=30) as closed:
         closed.cached(same)(1)
     assert figures() == [(4, 2.0)]
-    monkeypatch.setattr(background, "REPORT_S", 0.01)
+    monkeypatch.setattr(background, "HIT_REPORT_INTERVAL_S", 0.01)
     with Client(served.address, namespace=cache.namespace, timeout=30) as idle:
         idle.cached(same)(1)
         wait_until(lambda: figures() == [(5, 2.5)], "its thread reports")

@@ -97,7 +97,7 @@ def test_no_kind_of_call_runs(cache: Client, decorator: str) -> None:
     assert_refused("generator", decorate(stream), [1])
     assert_refused("bypassed: .*object", decorate(paid), [object()])
     assert_refused("signature", decorate(paid), [1], 2)
-    with patch("tiercluster.client.runners._check_stack", side_effect=RecursionError):
+    with patch("tiercluster.client.runners._check_stack_space", side_effect=RecursionError):
         assert_refused("recursion limit", decorate(paid), [1])
 
 

@@ -11,7 +11,7 @@ from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.client.setup import Handle, api_of, runner_of
+from tiercluster.client.setup import BaseClient, api_of, runner_of
 from tiercluster.common.units import short_size
 from tiercluster.tiermap import TIERS
 
@@ -36,7 +36,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         placement = client.explain(key)
-        item = None if as_json else _describe(cast("Handle[Any]", client), key)
+        item = None if as_json else _describe(cast("BaseClient[Any]", client), key)
     if as_json:
         print_json(_document(key, placement))
         return
@@ -55,7 +55,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         print_table(("skipped", "reason"), sorted(placement.skipped.items()))
 
 
-def _describe(client: Handle[Any], key: str) -> Description | None:
+def _describe(client: BaseClient[Any], key: str) -> Description | None:
     """Look up the location and size of a value without decoding it; None if it is absent.
 
     `gets` could fail on a pickle or a class that only the application can decode.
