@@ -385,7 +385,7 @@ def test_a_limiter_and_a_private_cache_of_a_library_do_not_count() -> None:
 def test_an_object_of_a_generic_model_is_pickled(start: Start) -> None:
     generic = start("").openai.types.chat.ParsedChatCompletionMessage
     message = generic[int](role="assistant", parsed=1)
-    assert pickling.load(pickling.dump(message, is_guarded=True).stream, ()) == message
+    assert pickling.load(pickling.dump(message, check_for_losses=True).stream, ()) == message
 
 
 def test_beyond_the_limit_of_variables_all_credentials_count(

@@ -130,6 +130,6 @@ def test_a_copy_that_does_not_fit_is_refused(make: Callable[[], Any]) -> None:
 
 @pytest.mark.usefixtures("full_container")
 def test_a_pickle_stops_growing_at_the_limit() -> None:
-    assert pickling.dump(["small", np.ones(MIB)], is_guarded=True).arrays
+    assert pickling.dump(["small", np.ones(MIB)], check_for_losses=True).arrays
     with pytest.raises(headroom.ShortOfMemory):
-        pickling.dump(long_texts(), is_guarded=True)
+        pickling.dump(long_texts(), check_for_losses=True)

@@ -253,12 +253,14 @@ def analyze(code: CodeType) -> CodeAnalysis:
         if type(instruction.argument) is CodeType:
             analysis = _include_nested_code(analysis, instruction.argument)
 
-    # With ``locals()`` or ``vars()``, the code can reach any part of a variable.
+    # A use's ``route`` lists lookups such as ``.rates[year]``, which limit what it reads. Discard
+    # those if the code calls ``locals()`` or ``vars()``, since it can then read anything.
     uses = analysis.uses
     if any(use.is_global and use.name in _FRAME_READERS for use in uses):
         uses = tuple(use._replace(route=()) for use in uses)
 
-    # In ``rates[year]``, the key is known before the code runs only if ``year`` is never assigned.
+    # Keep a lookup such as ``[year]`` only if ``year`` is known before the code runs. That is so
+    # for a parameter or closure variable that the code never assigns.
     modified = _arguments_of(instructions, _STORES + _DELETES) | analysis.rebound
     unmodified = {*parameters_of(code), *code.co_freevars} - modified
     distinct_uses = dict.fromkeys(use.with_known_keys(unmodified) for use in uses)
@@ -271,41 +273,57 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
     uses = tuple(event.action for event in events if isinstance(event.action, Use))
     imports = tuple(event.action for event in events if isinstance(event.action, Import))
     strings = frozenset(_find_strings(code, instructions))
-
-    attributes_read = set()
-    incremented = set()
-    has_bare_except = False
-    for previous, instruction in pairwise(instructions):
-        if _begins_augmented_assignment(previous, instruction):
-            incremented.add(instruction.argument)
-        elif instruction.name in _ATTRIBUTE_LOADS:
-            attributes_read.add(instruction.argument)
-        elif previous.name == "PUSH_EXC_INFO" and instruction.name == "POP_TOP":
-            has_bare_except = True
+    attributes_read, attributes_incremented = _find_attribute_accesses(instructions)
 
     names_read = attributes_read | {use.name for use in uses if use.is_global}
-    if has_bare_except:  # it means the same as ``except BaseException:``
+    if _has_bare_except(instructions):  # it means the same as ``except BaseException:``
         names_read.add("BaseException")
+
+    assigned_nonlocals = _arguments_of(instructions, _NONLOCAL_STORES)  # also globals, attributes
+    assigned_closure_variables = _arguments_of(instructions, ["STORE_DEREF"])
+    possible_attribute_names = strings | attributes_read  # a string may be passed to `getattr`
 
     return CodeAnalysis(
         digest=_hash_code(code, instructions),
         uses=uses,
         imports=imports,
-        assigned=_arguments_of(instructions, _NONLOCAL_STORES),
-        rebound=_arguments_of(instructions, ["STORE_DEREF"]),
-        incremented=frozenset(incremented),
+        assigned=assigned_nonlocals,
+        rebound=assigned_closure_variables,
+        incremented=frozenset(attributes_incremented),
         names_read=frozenset(names_read),
         strings=strings,
-        mentioned=strings | attributes_read,
+        mentioned=possible_attribute_names,
         events=events,
         size=len(instructions),
+    )
+
+
+def _find_attribute_accesses(instructions: Sequence[Instruction]) -> tuple[set[str], set[str]]:
+    """Return the attributes that code reads, and those that it updates as in ``x.calls += 1``."""
+    read = set()
+    incremented = set()
+    for previous, instruction in pairwise(instructions):
+        if _begins_augmented_assignment(previous, instruction):
+            incremented.add(instruction.argument)
+        elif instruction.name in _ATTRIBUTE_LOADS:
+            read.add(instruction.argument)
+    return read, incremented
+
+
+def _has_bare_except(instructions: Sequence[Instruction]) -> bool:
+    """Return whether code has ``except:``, which discards the exception without testing it."""
+    return any(
+        previous.name == "PUSH_EXC_INFO" and instruction.name == "POP_TOP"
+        for previous, instruction in pairwise(instructions)
     )
 
 
 def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnalysis:
     """Extend an analysis with that of an inner function, lambda, class or comprehension."""
     inner = analyze(nested_code)
-    # The parameters of the inner code mean nothing outside it, as lookup keys or in f-strings.
+
+    # The inner code's parameters are unknown to the outer code. So drop the lookups that use them
+    # as keys, and the markers that show where they occur in f-strings.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
 
@@ -444,9 +462,12 @@ def _is_shifting_load(
         return False
 
     # ``retry(function, *args)`` shifts nothing, since it will call ``function(*args)``.
-    last_leading = instructions[index - 2]
-    follows_function = last_leading.name != "LOAD_CONST" and last_leading.argument in wrapped_names
-    return build_list.argument != leading_count and not follows_function
+    before_args = instructions[index - 2]
+    if before_args.name != "LOAD_CONST" and before_args.argument in wrapped_names:
+        return False
+
+    passed_count: int = build_list.argument
+    return passed_count != leading_count
 
 
 # --- instructions ---------------------------------------------------------------------------------
@@ -465,17 +486,19 @@ def instructions_of(code: CodeType) -> Iterator[Instruction]:
             dropped_effect += effect
             continue
 
-        if local_operations := _LOCAL_VARIABLE_OP.findall(name):
+        local_operations = _LOCAL_VARIABLE_OP.findall(name)  # two in "STORE_FAST_LOAD_FAST"
+        if local_operations:
             yield from _split_local_operations(raw, local_operations, dropped_effect)
         elif raw.opcode in _JUMP_OPCODES:
+            # The effect on the stack is unknown, since it depends on whether the jump is taken.
             yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
+            # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
             operator = raw.argrepr or ITEM
             yield Instruction("BINARY_OP", operator, effect + dropped_effect, raw.offset)
         else:
-            yield Instruction(
-                name, _resolve_argument(code, raw), effect + dropped_effect, raw.offset
-            )
+            argument = _resolve_argument(code, raw)
+            yield Instruction(name, argument, effect + dropped_effect, raw.offset)
         dropped_effect = 0
 
 
@@ -563,6 +586,7 @@ def _hash_code(code: CodeType, instructions: Sequence[Instruction]) -> bytes:
         else:
             body.append((instruction.name, _normalize_constant(instruction.argument)))
 
+    # For each instruction inside a ``try`` or ``with``, record where an exception leads.
     handlers = {}
     for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
         for index in range(index_at(entry.start), index_at(entry.end)):
@@ -606,7 +630,7 @@ def _find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterat
             template = ""
             for start, end in operand_spans(instructions, index, count=instruction.argument):
                 template = _template_piece(instructions[start:end], parameters) + template
-                if end - start == 1:
+                if end - start == 1:  # a single instruction loads literal text
                     f_string_pieces.add(start)
             yield template
         elif instruction.matches("BINARY_OP", "+"):
@@ -663,6 +687,7 @@ def _concatenated_file_name(
             break
     template = _template_term(instructions[left.start : left.end], parameters) + template
 
+    # A template such as "{}.csv" has no text of its own, and would match almost any file.
     literal_text = re.sub(r"\{.*?\}", "", template)
     stem = literal_text.rpartition(".")[0]
     return template if re.search(r"\w", stem) else None
@@ -695,7 +720,7 @@ def _trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
         is_global=load.name in _GLOBAL_LOADS,
         path=tuple(tracer.path),
         access=tracer.access,
-        joined=tuple(tracer.joined),
+        joined=tuple(tracer.path_segments),
         target=tracer.target,
         route=tuple(_parse_selectors(instructions, load_index + 1)),
         context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
@@ -711,9 +736,9 @@ class _ValueTracer:
     def __init__(self, instructions: Sequence[Instruction], load_index: int) -> None:
         self._instructions = instructions
         self._load_index = load_index
-        self._depth = 0  # how many values lie above the traced one on the stack
+        self._values_above = 0  # how many values lie above the traced one on the stack
         self.path: list[str] = []
-        self.joined: list[str] = []
+        self.path_segments: list[str] = []  # "a" and "b" for ``value / "a" / "b"``
         self.access = Access.READ
         self.target = ""
 
@@ -739,37 +764,44 @@ class _ValueTracer:
         # The value may become an item of a new container, as in ``[value, other]``.
         if current.name in _CONTAINER_BUILDERS:
             item_count = 1 - (current.effect or 0)  # it pops the items, and pushes the container
-            if self._depth < item_count:
+            if self._values_above < item_count:  # the traced value is among those items
                 self.access = Access.COLLECT
                 return False
 
         return self._skip_unrelated(current)
 
     def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
-        """Follow ``value.name``, ``value[key]`` or ``value / "text"``. Return False for others."""
-        if self._depth == 0 and current.name == "LOAD_ATTR":
-            if not self.joined:  # an attribute of ``(value / "a")`` is not one of the value
+        """Follow ``value.name``, ``value[key]`` or ``value / "text"``. Return False for others.
+
+        Here ``value`` is the traced variable, or the result of the lookups so far.
+        """
+        is_on_top_of_stack = self._values_above == 0
+        if is_on_top_of_stack and current.name == "LOAD_ATTR":
+            if not self.path_segments:  # an attribute of ``(value / "a")`` is not one of the value
                 self.path.append(current.argument)
             return True
 
-        if self._depth != 1 or current.name != "BINARY_OP":
+        is_left_operand = self._values_above == 1 and current.name == "BINARY_OP"
+        if not is_left_operand:
             return False
 
-        operand_is_literal = previous.name == "LOAD_CONST" and type(previous.argument) is str
-        if current.argument == ITEM:
+        operator = current.argument
+        right_operand_is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
+        if operator == ITEM:  # `ITEM` is "[]", both as an operator and as a step in a path
             self.path.append(ITEM)
-        elif current.argument == "/" and operand_is_literal:
-            self.joined.append(previous.argument)
+        elif operator == "/" and right_operand_is_text:
+            self.path_segments.append(previous.argument)
         else:
             return False
-        self._depth = 0  # the result has replaced the traced value and the operand
+
+        self._values_above = 0  # the result has replaced both operands
         return True
 
     def _is_opened_for_appending(
         self, previous: Instruction, current: Instruction, following: Instruction
     ) -> bool:
         """Return whether ``current`` is the mode in ``open(x, "a")`` or ``x.open("a")``."""
-        if self._depth != 0 or current.name != "LOAD_CONST":
+        if self._values_above != 0 or current.name != "LOAD_CONST":
             return False
         is_append_mode = type(current.argument) is str and current.argument in _APPEND_MODES
         before_value = self._instructions[self._load_index - 1]
@@ -781,7 +813,7 @@ class _ValueTracer:
 
         The result is an attribute's name, `ITEM`, or empty for the variable itself.
         """
-        match self._depth, current.name:
+        match self._values_above, current.name:
             case 0, "STORE_ATTR":  # value.name = ...
                 return str(current.argument)
             case 0, "COPY" if _begins_augmented_assignment(current, following):  # value.name += ...
@@ -802,16 +834,20 @@ class _ValueTracer:
         return load.name == "LOAD_DEREF" and instruction.matches("STORE_DEREF", load.argument)
 
     def _skip_unrelated(self, instruction: Instruction) -> bool:
-        """Simulate an instruction that only works above the value. Return False for any other."""
+        """Simulate an instruction that leaves the traced value untouched on the stack.
+
+        Return False if the instruction consumes or moves the value, which ends the tracing.
+        """
         if instruction.effect is None or instruction.name in ("COPY", "SWAP"):
             return False  # after a jump or a rearrangement, the value's position is unknown
 
         only_pushes = instruction.name == "LOAD_CONST" or instruction.name in _LOADS
-        if self._depth == 0 and not only_pushes:
-            return False
+        if self._values_above == 0 and not only_pushes:
+            return False  # the value is on top of the stack, so the instruction works on it
 
-        self._depth += instruction.effect
-        return self._depth >= 1
+        # If no other value remains above it, the instruction's result has replaced the value.
+        self._values_above += instruction.effect
+        return self._values_above >= 1
 
 
 def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:

@@ -181,7 +181,7 @@ def is_user_package(name: str) -> bool:
 def _is_user_module(namespace: Mapping[str, Any]) -> bool:
     """Return whether the module with these globals is the user's own, judging by its location."""
     package = _package_of(namespace)
-    if package in SCRIPTS or package in _adopted:
+    if package in SCRIPTS or package in _adopted:  # an installed package that caches its functions
         return True
 
     # A submodule of a C extension has no file of its own, so its top-level package decides.
@@ -231,7 +231,8 @@ def adopt_package(function: Any) -> None:
     if package in sys.stdlib_module_names or package == "tiercluster":
         return
 
-    # Otherwise, the user is caching a library's function, as in ``cached(requests.get)``.
+    # If the function's module is not on the call stack, someone else is decorating the function, as
+    # in ``cached(requests.get)``. Its package then remains a library.
     if _is_on_call_stack(namespace) and not _is_user_module(namespace):
         _adopted.add(package)
         _is_user_class.cache_clear()

@@ -128,6 +128,7 @@ class _UseClassifier:
             for index, instruction in enumerate(self._instructions)
             for source in _sources_loaded_by(instruction)
         ]
+        # ``end`` is the index of the last instruction of the path that begins with the load.
         used_whole_directly = {source for source, end in loads if self._may_be_whole_path(end)}
 
         for source, end in loads:
@@ -159,7 +160,7 @@ class _UseClassifier:
         if following.name == "LOAD_ATTR":
             return following.argument not in _DIRECTORY_METHODS
         if previous == ("LOAD_ATTR", "makedirs"):
-            return False
+            return False  # the directory is only created, and not read
         if self._is_key(index):
             return False
         return not (self._is_followed_by_name(index) or self._is_followed_by_parameter(index))

@@ -53,10 +53,10 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
                 return False  # the call comes before any check
 
             not_yet_written.discard(_written_name(use))
-            may_check_any_attribute = use.name in _ATTRIBUTE_CHECKS  # `hasattr` or `getattr`
-            reads_unwritten_name = not not_yet_written.isdisjoint(names)
-            if reads_unwritten_name or (may_check_any_attribute and not_yet_written):
+            if any(name in not_yet_written for name in names):
                 return True
+            if use.name in _ATTRIBUTE_CHECKS and not_yet_written:
+                return True  # `hasattr` or `getattr` may check any attribute
         not_yet_written.discard(statement.variable)
     return False
 
@@ -84,8 +84,8 @@ def writes_in(code: CodeType) -> Iterator[Write]:
             if name is None:
                 continue
 
-            # A parameter that also selects the destination, as in ``memo[key] = load(key)``, is
-            # disregarded. Python evaluates the destination after the value.
+            # Disregard a parameter that also selects the destination, as in ``memo[key] = f(key)``.
+            # Python evaluates the destination last, so it consists of the remaining uses.
             destination = uses[index:] if use.access is Access.WRITE else [use]
             only_in_value = origins.parameters_behind(uses) - origins.parameters_behind(destination)
             yield Write(name, is_from_arguments=bool(only_in_value))

@@ -40,10 +40,12 @@ class Role(Enum):
     """The purpose of an attribute: ordinary state, or some kind of cache."""
 
     STATE = auto()
-    PROPERTY = auto()  # the value of a `functools.cached_property`, or of a similar descriptor
-    LAZY = auto()  # ``if self._model is None: self._model = load()``
+    CACHED_PROPERTY = (
+        auto()
+    )  # the value of a `functools.cached_property`, or of a similar descriptor
+    LAZY_VALUE = auto()  # ``if self._model is None: self._model = load()``
     MEMO = auto()  # ``if key not in self._found: self._found[key] = ...``, or named like a cache
-    NOTE = auto()  # what a library adds to a finished object, such as the time of its last use
+    METADATA = auto()  # what a library adds to a finished object, such as the time of its last use
     SCRATCH = auto()  # a cached hash, a library's `bookkeeping`, or what ``__exit__`` will restore
 
 
@@ -85,15 +87,16 @@ def _guess_role(kind: type, name: str) -> Role:
     """Decide from a class's code whether an attribute is ordinary state or a kind of cache."""
     class_member = inspect.getattr_static(kind, name, None)
     if _is_cached_property(class_member):
+        # If a method also assigns the attribute, it holds more than the property's result.
         is_overwritten = bool(_write_kinds(kind, name) & _POSSIBLE_MUTATIONS)
-        return Role.STATE if is_overwritten else Role.PROPERTY
+        return Role.STATE if is_overwritten else Role.CACHED_PROPERTY
 
     if _is_scratch(kind, name):
         return Role.SCRATCH
     if _CACHE_NAME.search(name):
         return Role.MEMO
     if is_user_code(kind) and _is_loaded_by_each_reader(kind, name):
-        return Role.LAZY
+        return Role.LAZY_VALUE
 
     # The program may read a public attribute directly, without the method that would fill it.
     if not name.startswith("_"):
@@ -105,11 +108,11 @@ def _guess_role_of_private(kind: type, name: str) -> Role:
     """Classify a private attribute by the ways in which the methods of its class write to it."""
     writes = _write_kinds(kind, name) - {_WriteKind.RESET}
     if writes == {_WriteKind.LAZY_LOAD} or _is_behind_cython_property(kind, name):
-        return Role.LAZY
+        return Role.LAZY_VALUE
     if writes and writes.isdisjoint(_POSSIBLE_MUTATIONS):
         return Role.MEMO
     if not is_user_code(kind) and _is_added_after_construction(kind, name):
-        return Role.NOTE
+        return Role.METADATA
     return Role.STATE
 
 
@@ -120,23 +123,23 @@ def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
     """
     value_type: type = type(value)
     match guess:
-        case Role.LAZY:
+        case Role.LAZY_VALUE:
             # Unlike a loaded model, plain data in a public attribute is often a result that the
             # caller goes on to read.
             if value is not None and not name.startswith("_") and _is_plain_data(value_type):
                 return Role.STATE
             if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
-                return Role.NOTE
-        case Role.NOTE:
+                return Role.METADATA
+        case Role.METADATA:
             if value_type not in (bool, int, float):  # more than a flag, counter or timestamp
                 return Role.STATE
-        case Role.PROPERTY:
+        case Role.CACHED_PROPERTY:
             # An object from the class's own library is a view or an accessor, like ``df.plot``.
             if not is_user_code(value_type) and _has_base_in(kind, package_of(value_type)):
                 return Role.SCRATCH
         case Role.MEMO:
             if "Cache" in value_type.__name__:  # such as an LRUCache, which even reads change
-                return Role.NOTE
+                return Role.METADATA
     return guess
 
 
@@ -201,7 +204,7 @@ def _is_behind_cython_property(kind: type, name: str) -> bool:
 def _is_scratch(kind: type, name: str) -> bool:
     """Return whether an attribute never affects results, and so need not be hashed at all."""
     if is_bookkeeping(kind, name):
-        # The library only keeps notes there, but the user's subclass may rely on them.
+        # The library only keeps statistics there, but the user's subclass may rely on them.
         return not any(name in analyze(method).mentioned for method in _user_methods(kind))
 
     if _is_assigned_in(kind, "__hash__", name):
@@ -248,21 +251,13 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
     ``fit`` assigns, and that ``predict`` expects to find.
     """
     methods = [code for code in _user_methods(kind) if code.co_name not in _CONSTRUCTORS]
-    loaders = []
-    readers = []
-    for method in methods:
-        if name in method.co_names and method.co_argcount:
-            writes = set(_classify_writes(method, name, is_user_class=True))
-            if writes & _LOADS:
-                loaders.append(method)
-            elif not writes:
-                readers.append(method)
-
+    loaders, readers = _find_loaders_and_readers(methods, name)
     if not loaders:
         return False
+
     other_writes = _write_kinds(kind, name) - _LOADS - {_WriteKind.RESET}
     if other_writes:
-        return False
+        return False  # some method changes the attribute in another way, so it is real state
 
     # These methods test whether the attribute is missing, and load it if so.
     checkers = [
@@ -270,8 +265,31 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
         for method in methods
         if any(checks_before_writing(method, loader) for loader in loaders)
     ]
+    if not checkers:
+        return False
+
+    # A private method may skip the check, since the public method that calls it has made it.
     unchecked_readers = _with_callers(readers, methods) - _with_callers(checkers, methods)
-    return bool(checkers) and all(_PRIVATE_NAME.match(code.co_name) for code in unchecked_readers)
+    return all(_PRIVATE_NAME.match(reader.co_name) for reader in unchecked_readers)
+
+
+def _find_loaders_and_readers(
+    methods: Sequence[CodeType], name: str
+) -> tuple[list[CodeType], list[CodeType]]:
+    """Return the methods that load the attribute ``name``, and those that only read it."""
+    loaders = []
+    readers = []
+    for method in methods:
+        takes_self = method.co_argcount > 0
+        if not takes_self or name not in method.co_names:
+            continue
+
+        writes = set(_classify_writes(method, name, is_user_class=True))
+        if writes & _LOADS:
+            loaders.append(method)
+        elif not writes:
+            readers.append(method)
+    return loaders, readers
 
 
 def _with_callers(callees: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
@@ -355,8 +373,9 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
     self_name = method.co_varnames[0]
 
     for index, use in enumerate(uses):
-        path = use.full_path
-        if use.name != self_name or not path or path[0] != name:
+        path = use.full_path  # ("_model", "limit") for ``self._model.limit``
+        is_about_attribute = use.name == self_name and path[:1] == (name,)
+        if not is_about_attribute:
             continue
 
         if use.access is not Access.WRITE:
@@ -364,38 +383,39 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
                 yield _WriteKind.MUTATE
             continue
 
+        # A cache is written only after a check such as ``if self._model is None``.
         is_conditional = not events[index].always_runs
         if len(path) == 1:  # ``self._model = ...``
-            is_guarded = is_conditional and checks_before_writing(method, method)
-            yield _classify_assignment(method, name, is_guarded, is_user_class)
+            is_after_check = is_conditional and checks_before_writing(method, method)
+            yield _classify_assignment(method, name, is_after_check, is_user_class)
         elif path[1] == ITEM:  # ``self._squares[key] = ...``
-            is_guarded = is_conditional and checks_before_writing(method, method)
-            is_memo = is_guarded and _stores_memo_item(uses, index)
+            is_after_check = is_conditional and checks_before_writing(method, method)
+            is_memo = is_after_check and _stores_memo_item(uses, index)
             yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
         elif is_user_class:  # ``self._model.limit = limit``
-            target = name if path[-1] == ITEM else path[-1]
-            if _assigns_from_arguments(method, target):
+            assigned_name = name if path[-1] == ITEM else path[-1]
+            if _assigns_from_arguments(method, assigned_name):
                 yield _WriteKind.MUTATE
 
 
 def _classify_assignment(
-    method: CodeType, name: str, is_guarded: bool, is_user_class: bool
+    method: CodeType, name: str, is_after_check: bool, is_user_class: bool
 ) -> _WriteKind:
     """Classify an assignment ``self.<name> = value`` as a reset, a load or a mutation.
 
     Args:
         method: The method that contains the assignment.
         name: The name of the attribute.
-        is_guarded: The method checks the attribute first, and assigns it only in some cases.
+        is_after_check: The method checks the attribute first, and assigns it only in some cases.
         is_user_class: The user has written the class.
     """
-    if not is_guarded and _assigns_only_empty(method, name):
+    if not is_after_check and _assigns_only_empty(method, name):
         return _WriteKind.RESET
 
     # A value that depends on the method's arguments does not follow from the object's state.
     if _assigns_from_arguments(method, name):
         return _WriteKind.MUTATE
-    if is_guarded:
+    if is_after_check:
         return _WriteKind.LAZY_LOAD
 
     # The caller may have made the check. Callers are only searched for in the user's classes.
@@ -411,15 +431,23 @@ def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
     """
     name, *subscripts = uses[write_index].full_path
     if subscripts != [ITEM]:
-        return False
+        return False  # a deeper write, such as ``self.table[key].count = 1``
 
-    lookups = [(name, ITEM), (name, "get")]
+    lookups = [(name, ITEM), (name, "get")]  # ``self.table[key]`` and ``self.table.get(key)``
     is_also_read = any(use.access is not Access.WRITE and use.path in lookups for use in uses)
+    return is_also_read and not _stores_length(uses, write_index)
 
-    # In ``self._ids[word] = len(self._ids)``, the value depends on what was stored before.
-    called_for_value = uses[write_index - 2 : write_index - 1]
-    stores_length = any(use.name == "len" and use.is_global for use in called_for_value)
-    return is_also_read and not stores_length
+
+def _stores_length(uses: Sequence[Use], write_index: int) -> bool:
+    """Return whether a write looks like ``self._ids[word] = len(self._ids)``.
+
+    Such a table is not a cache, because each value depends on what was stored before.
+    """
+    # The uses in that statement are, in order: ``len``, its argument, and the write.
+    if write_index < 2:
+        return False
+    callee = uses[write_index - 2]
+    return callee.name == "len" and callee.is_global
 
 
 @lru_cache(MAX_CLASSES)
@@ -446,9 +474,9 @@ def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
         is_falsy_constant = value.name == "LOAD_CONST" and not value.argument
         if owner.name == "LOAD_ATTR":  # in ``x.y.name = value``, the value lies further back
             sources.append(_Source.OTHER)
-        elif is_falsy_constant or value.name == "BUILD_MAP":
+        elif is_falsy_constant or value.name == "BUILD_MAP":  # such as None, 0 or ``{}``
             sources.append(_Source.EMPTY)
-        elif "FAST" in value.name:
+        elif "FAST" in value.name:  # LOAD_FAST, or one of its variants
             sources.append(_Source.LOCAL_VARIABLE)
         else:
             sources.append(_Source.OTHER)

@@ -82,7 +82,8 @@ def find_wrapped_function(wrapper: Any) -> Any:
     if is_user_code(kind):
         return None
 
-    # A function wrapper may pose as a function or method. Posing as anything else marks a proxy.
+    # A wrapper may fake its ``__class__`` to look like a function or method. An object that fakes
+    # any other class is a proxy for data, and not a wrapper.
     reported_class = wrapper.__class__
     if reported_class not in (kind, FunctionType, MethodType):
         return None

@@ -79,22 +79,23 @@ class Fingerprint(NamedTuple):
 
     Attributes:
         digest: The hash that goes into a key.
-        core_digest: The hash without internal caches, shared parts, positions of streams, the order
-            within sparse matrices, and the environment. It changes only if the value is mutated.
+        digest_without_caches: The hash without internal caches, shared parts, positions of streams,
+            the order within sparse matrices, and the environment. It changes only if the value is
+            mutated.
         entries: The entries of its internal caches. Each is identified by a hash of
-            ``core_digest`` and of where the entry is.
+            ``digest_without_caches`` and of where the entry is.
         positions: The positions of its in-memory streams.
-        refusal: The reason why ``digest`` must not be used, if there is one.
+        hashing_error: The reason why ``digest`` must not be used, if there is one.
         secrets: The credentials that ``digest`` leaves out, by name.
         objects: Its instances of the user's classes, to name a changed attribute in a warning.
         kinds: The classes of its parts that are compared by identity, also only for warnings.
     """
 
     digest: bytes
-    core_digest: bytes
+    digest_without_caches: bytes
     entries: Mapping[bytes, CacheEntry] = MappingProxyType({})
     positions: Sequence[StreamPosition] = ()
-    refusal: str | None = None
+    hashing_error: str | None = None
     secrets: Mapping[str, str] = MappingProxyType({})
     objects: Sequence[ObjectSnapshot] = ()
     kinds: Collection[type] = ()
@@ -108,7 +109,7 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
         after: Its fingerprint afterwards.
         assigned: The names of the attributes that the function's own code assigns.
     """
-    if before.core_digest != after.core_digest:
+    if before.digest_without_caches != after.digest_without_caches:
         return True
 
     # Reading a stream to its end is not a change, since nothing is left for the caller to read.
@@ -117,12 +118,13 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
             return True
 
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # A cache only adds entries. Only a library's notes, such as timestamps, get overwritten.
+        # A cache only ever gains entries. So overwriting one is a real change, unless the entry is
+        # only a library's metadata, such as a timestamp.
         old_entry = before.entries.get(entry_id)
-        if old_entry is not None and old_entry.role is not Role.NOTE:
+        if old_entry is not None and old_entry.role is not Role.METADATA:
             return True
         # The function has assigned to a cached property instead of reading it.
-        if entry.role is Role.PROPERTY and entry.name in assigned:
+        if entry.role is Role.CACHED_PROPERTY and entry.name in assigned:
             return True
     return False
 
@@ -133,15 +135,16 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
     Call this only for a value that is otherwise unchanged.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # If an equal object was filled with a different value, then the entry does not follow from
-        # the object's state, and must stay in keys. That does not apply to a library's notes.
+        # A real cache always gets the same value for equal objects. If this entry has had another
+        # value before, it must stay in keys, unless it is only metadata, such as a timestamp.
         earlier_fill = _fills.get(entry_id)
         is_inconsistent = earlier_fill is not None and earlier_fill.digest != entry.digest
-        if is_inconsistent and entry.role is not Role.NOTE:
+        if is_inconsistent and entry.role is not Role.METADATA:
             continue
 
+        # If loading has replaced a placeholder, keys continue to use the hash of the placeholder.
         replaced_digest = None
-        if entry.role is Role.LAZY and entry_id in before.entries:
+        if entry.role is Role.LAZY_VALUE and entry_id in before.entries:
             replaced_digest = before.entries[entry_id].digest
         _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest))
 
@@ -168,7 +171,7 @@ def lazy_loads_in(fingerprint: Fingerprint) -> list[Fill]:
     """Return the attributes in a value that cached functions have loaded on first use."""
     loads = []
     for entry_id, entry in fingerprint.entries.items():
-        if entry.role in (Role.LAZY, Role.PROPERTY):
+        if entry.role in (Role.LAZY_VALUE, Role.CACHED_PROPERTY):
             fill = find_fill(entry_id, entry)
             if fill is not None:
                 loads.append(fill)

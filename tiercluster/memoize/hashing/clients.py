@@ -184,7 +184,7 @@ class Settings:
 
     def _describe_component(self, component: Any) -> list[Any]:
         """Convert the settings of the client, or of an object in it, to nested lists to hash."""
-        # Components often refer back to each other.
+        # The parts of a client often refer back to each other, so describe each only once.
         if id(component) in self._component_numbers:
             return ["again", self._component_numbers[id(component)]]
         self._component_numbers[id(component)] = len(self._component_numbers)
@@ -195,13 +195,13 @@ class Settings:
         for name, role in _roles_of_possible_settings(kind, tuple(attrs)).items():
             value = attrs[name]
             if value is None or value is self._library_version:
-                continue
+                continue  # an upgrade changes the version and adds unset options, but not the key
 
             if self._is_setting(kind, name, role, value):
                 setting = self._describe_attribute(name, value)
                 if setting is not None:
                     description.append([name, setting])
-            elif role in (Role.STATE, Role.PROPERTY):
+            elif role in (Role.STATE, Role.CACHED_PROPERTY):
                 # Internal state is left out, but it may hold a mock or the user's own code.
                 self.foreign_objects += _find_foreign_objects(value, self._client_class, MAX_DEPTH)
         return description
@@ -222,28 +222,34 @@ class Settings:
 
         is_data = is_primitive or issubclass(kind, list | set | dict)
         if not is_data and not _is_component(value, self._client_class):
-            # A foreign object may affect results, except for an HTTP library's open/closed status.
+            # An object that is not part of the client, such as the user's hook, may affect results.
+            # The exception is the enum in which an HTTP library keeps "open" or "closed".
             is_connection_status = issubclass(kind, Enum) and _is_from_http_library(kind)
             return not is_connection_status
 
+        # What remains is private data, a cache, or one of the client's own helper objects.
         return role is Role.STATE and self._is_private_setting(owner, name, value)
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
-        """Return whether a container or component in a private attribute holds settings.
+        """Return whether a container or helper object in a private attribute holds settings.
 
-        In a client or a configuration object, it does. In a helper object such as a serializer, it
-        is more often a lookup table or machinery.
+        ``owner`` is the class that has the attribute ``name``.
         """
+        # Configuration classes define equality, unlike machinery such as a serializer.
         owner_is_config = not is_compared_by_identity(owner)
         if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
 
+        # The owner is machinery, so accept only the values that clearly look like settings.
         kind: type = type(value)
         if kind is dict:
-            return len(value) <= MAX_OPTIONS and PRIMITIVES.issuperset(map(type, value.values()))
+            is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
+            return is_small and PRIMITIVES.issuperset(map(type, value.values()))
         if may_be_client(kind) or secrets.may_hold_secret(name):
             return True
-        return _is_component(value, self._client_class) and not is_compared_by_identity(kind)
+
+        value_is_config = not is_compared_by_identity(kind)
+        return value_is_config and _is_component(value, self._client_class)
 
     def _describe_attribute(self, name: str, value: Any) -> Any:
         """Describe one setting, with special handling for credentials and mounted transports."""
@@ -253,7 +259,8 @@ class Settings:
             return "provider"
 
         if name.endswith("mounts") and type(value) is dict:
-            # httpx mounts a pooled transport, or None, for each proxy variable in the environment.
+            # For each proxy variable in the environment, httpx mounts None or a transport with a
+            # connection pool. Proxies do not affect the answers, so keep only the other mounts.
             value = {
                 url: transport
                 for url, transport in value.items()
@@ -319,7 +326,7 @@ def _roles_of_possible_settings(kind: type, names: tuple[str, ...]) -> dict[str,
         else:
             role = cache_roles(kind, (name,)).get(name, Role.STATE)
             # What a library adds to a client after its construction may well be a setting.
-            roles[name] = Role.STATE if role is Role.NOTE else role
+            roles[name] = Role.STATE if role is Role.METADATA else role
     return roles
 
 
@@ -346,6 +353,7 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
     if has_base(kind, _MACHINERY_CLASSES):
         return []
 
+    # Look into containers and the client's own helper objects. Anything else ends the search.
     if kind is dict:
         children = list(islice(value.values(), MAX_OPTIONS))
     elif kind in (list, tuple):

@@ -87,7 +87,8 @@ class Nesting(NamedTuple):
         if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
             return False
 
-        # The key of a hashable object must not depend on whether it is shared, so assume it is.
+        # For hashable objects, the key must be the same whether equal ones are one object or
+        # several. So do not look at their identities, and assume that there is a cycle.
         if isinstance(sample, Hashable):
             return True
 
@@ -133,6 +134,7 @@ def split_into_columns(group: Column, max_cells: int) -> list[Column] | None:
 
     if kind in SCALARS:
         # Treat each date, time or Decimal as the tuple of its constructor's arguments.
+        # Pickling an object gives (constructor, arguments). Hot path: the loops run in C.
         reductions = map(methodcaller("__reduce_ex__", 4), group)
         argument_tuples = list(map(itemgetter(1), reductions))
         return _split_containers(tuple, argument_tuples, max_cells)
@@ -171,6 +173,7 @@ def _split_containers(kind: type, containers: Column, max_cells: int) -> list[Co
 
 def _split_arrays(arrays: Column) -> list[Column] | None:
     """Reduce many small numeric arrays of one dtype to a single column. Return None for others."""
+    # Hot path: there may be millions of arrays, so `map` and `attrgetter` run the loops in C.
     dtypes = list(map(attrgetter("dtype"), arrays))
     dtype = dtypes[0]
     all_have_same_dtype = dtypes.count(dtype) == len(dtypes)
@@ -183,7 +186,7 @@ def _split_arrays(arrays: Column) -> list[Column] | None:
 
     total_bytes = sum(map(attrgetter("nbytes"), arrays))
     if total_bytes > MAX_ARRAY_BYTES * len(arrays):
-        return None
+        return None  # large arrays are quicker to hash one by one, without copying them
 
     layouts = list(map(attrgetter("shape", "flags.fnc"), arrays))  # "fnc" means Fortran order
     to_bytes = type(arrays[0]).tobytes
@@ -240,17 +243,23 @@ def plain_memory(rows: Column) -> bytes:
 
 
 def digest_of_primitives(values: Column, types: set[type]) -> bytes:
-    """Hash many primitive values, whose types are given."""
-    if types.isdisjoint((str, bytes)):
+    """Hash many numbers, strings and other primitives. ``types`` is the set of their types."""
+    has_text = str in types or bytes in types
+    if not has_text:
         return digest_of(values)
 
+    # Unlike `len`, `length_hint` accepts numbers, and returns 0 for them. But it is slower.
     are_all_strings = types == {str}
-    length_of = len if are_all_strings else length_hint  # the latter is 0 for a number
+    length_of = len if are_all_strings else length_hint
     lengths = list(map(length_of, values))
-    if sum(lengths) > MAX_CELL_CHARS * len(values):
+
+    are_long_on_average = sum(lengths) > MAX_CELL_CHARS * len(values)
+    if are_long_on_average:
+        # Serializing all of them at once would make a copy that takes too much memory.
         return _digest_of_long_texts(values)
 
-    if are_all_strings:  # one long string is quicker to serialize than many short ones
+    if are_all_strings:
+        # One long string is quicker to serialize. The lengths show where each part ends.
         return digest_of((lengths, "".join(values)))
     return digest_of(values)
 
@@ -329,6 +338,7 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     if array.size < MIN_ROWS:
         return hash_elements(array.ravel().tolist())
 
+    # Reuse the earlier hash of this view of the memory if it still holds the same pointers.
     memo = _view_memo_for(array)
     address, _ = array.__array_interface__["data"]
     layout = (address, array.shape, array.strides)
@@ -347,6 +357,7 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
         result = hash_elements(elements)
 
     if _are_immutable(elements, types):
+        # The copy keeps the elements alive, so that no other object can get one of their addresses.
         memo.known[layout] = _HashedView(copy, checksum([copy]), result)
         memo.element_count += array.size
     return result

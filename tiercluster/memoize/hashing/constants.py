@@ -54,7 +54,8 @@ def declare(value: object, constant: Constant) -> None:
     value_id = id(value)
     with fork_lock():
         try:
-            # The callback gets the dead reference, which serves as the default for `pop`.
+            # Remove the entry when the value is garbage-collected. The callback is passed the dead
+            # reference, which `pop` takes as its default, so a missing entry raises no error.
             constant.watcher = ref(value, partial(CONSTANTS.pop, value_id))
         except TypeError:  # the type does not support weak references
             _kept_alive[value_id] = value

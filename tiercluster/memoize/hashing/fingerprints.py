@@ -101,6 +101,7 @@ MAX_PATHS: Final = 10_000  # the most files that the library objects in one valu
 MAX_INLINE: Final = 16  # a container of this many primitives is described anew at each occurrence
 LRU_CACHE_WRAPPER: Final[type] = type(cache(len))  # what `functools.lru_cache` returns
 
+_PICKLE_PROTOCOL = 4
 _INLINE_CONTAINERS = frozenset((tuple, list, dict, set))
 _DICT_TYPES = (dict, OrderedDict, defaultdict)
 _METHOD_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
@@ -332,7 +333,7 @@ class Description:
         """The modules of the library functions and classes in the values so far."""
         return self._labels.modules
 
-    def _note_module(self, name: str) -> None:
+    def _record_module(self, name: str) -> None:
         """Record that the user's data depends on a module. A library's dependencies are ignored."""
         if self._context.holder is Holder.USER:
             self._labels.modules.add(name)
@@ -344,8 +345,8 @@ class Description:
             TypeError: A part of the value cannot be hashed. The message says which.
         """
         fingerprint = self.fingerprint(value)
-        if fingerprint.refusal:
-            raise TypeError(fingerprint.refusal)
+        if fingerprint.hashing_error:
+            raise TypeError(fingerprint.hashing_error)
         return fingerprint.digest
 
     def fingerprint_argument(self, value: Any) -> Fingerprint:
@@ -375,15 +376,16 @@ class Description:
             return Fingerprint(digest, digest)
 
         try:
-            core_digest = self._hash_without_caches(value)
-            fingerprint = self._complete_fingerprint(core_digest)
+            digest_without_caches = self._hash_without_caches(value)
+            fingerprint = self._complete_fingerprint(digest_without_caches)
         except TypeError:
             raise
         except Exception as error:  # raised by the value's own methods
             raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
-        # A later value, such as the next argument, may contain some of the same objects.
+        # Remember the objects whose identity matters. If a later value, such as the next argument,
+        # contains one of them again, its hash will show that.
         self._earlier_objects += self._graph.numbered
         for numbered in self._graph.numbered:
             self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
@@ -420,7 +422,7 @@ class Description:
         try:
             while graph.queue:
                 graph.dequeued, self._context = graph.queue.popleft()
-                # The contents of a handle, such as a connection, are left out.
+                # Skip an object that was found inside a handle, such as a database connection.
                 is_inside_handle = id(self._context.possible_handle) in self._handles
                 if not is_inside_handle:
                     description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
@@ -446,7 +448,8 @@ class Description:
         if kind in PRIMITIVES:
             return value
 
-        # Code can tell one list that occurs twice from two equal lists, so keep track of them.
+        # Code can tell one list that occurs twice from two equal lists. So record each occurrence
+        # of a mutable object, except inside a library's objects, which share data as they please.
         is_mutable = kind.__hash__ is None
         if is_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables.append(value)
@@ -483,7 +486,8 @@ class Description:
         finally:
             graph.in_progress.discard(value_id)
 
-        # The description omits internal caches, so a repeat of such an object is recorded apart.
+        # The description omits internal caches, such as cached properties. Remember that this
+        # object has some, so that a later occurrence can be told from a copy with other caches.
         contains_caches = len(graph.deferred_entries) > cache_entry_count
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
@@ -498,16 +502,17 @@ class Description:
         """Return the description of an object that was visited before, or None for a new object."""
         graph = self._graph
         if value_id in graph.cache_owner_indexes:
-            # Descriptions omit internal caches, so this object looks like a copy of it whose caches
-            # differ. Recording the repeat tells the two apart.
+            # Descriptions omit internal caches. Record that this is the very same object again, or
+            # it would look like a copy whose caches hold something else.
             first_index = graph.cache_owner_indexes[value_id]
             graph.cache_owner_repeats.append((graph.objects, first_index))
 
         if value_id in graph.descriptions:
             return graph.descriptions[value_id]
-        if value_id in self._earlier_references:
+        if value_id in self._earlier_references:  # it was in an earlier argument
             return self._earlier_references[value_id]
 
+        # While a cache entry is hashed, it may refer back to the object that holds the cache.
         for depth, enclosing in enumerate(self._enclosing_graphs):
             if value_id in enclosing.descriptions:
                 return ["enclosing", depth, enclosing.descriptions[value_id]]
@@ -522,23 +527,27 @@ class Description:
             if type(error) is TooLarge or not self._tolerate_error(error):
                 raise
 
-            # A library object with an unhashable part, such as a socket, is a handle to something
-            # outside the process. Remember to leave out the rest of its state, too.
-            handle = self._context.possible_handle
-            if handle is not None:
-                self._handles.setdefault(id(handle), _Handle(handle, error))
+            # If the unhashable value, such as a socket, is inside a library's object, then that
+            # object is a connection or a similar handle. Record it, to leave out all of its state.
+            enclosing_object = self._context.possible_handle
+            if enclosing_object is not None:
+                self._handles.setdefault(id(enclosing_object), _Handle(enclosing_object, error))
+
+            # The tag "unseen" marks the place of a value whose contents are not in the hash.
             return ["unseen", self.describe_any_class(type(value))]
 
     def _tolerate_error(self, error: Exception) -> bool:
         """Return whether to skip a part that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
-    def _note_volatile(self) -> None:
+    def _require_rehashing(self) -> None:
         """Tell a subclass that the value can change while it holds the same objects."""
 
     def _describe_by_type(self, value: Any, max_depth: int) -> Any:
-        """Describe a value by the first rule that applies to its type."""
+        """Convert a value to nested lists of primitives, by the first rule that fits its type."""
         kind: type = type(value)
+
+        # 1. The built-in containers.
         if kind is tuple or kind is list:
             return [kind.__name__, *self._describe_items(value, max_depth)]
         if kind is dict:
@@ -546,24 +555,28 @@ class Description:
         if kind is set or kind is frozenset:
             return self._describe_set(value, max_depth)
 
-        # The user's ``hash_by`` option overrides all of the following rules.
+        # 2. The user's ``hash_by`` option, which overrides all of the following rules.
         hash_by_class = self._find_hash_by_class(value) if self._hash_by else None
         if hash_by_class:
             return self._describe_with_hash_by(value, hash_by_class)
 
+        # 3. Well-known types from the standard library, and the arrays and tables of numpy etc.
         if kind is OrderedDict and not vars(value):
             return self._describe_dict(value, max_depth)
-        if kind in SCALARS:  # a date, time or Decimal
-            constructor_arguments = value.__reduce_ex__(4)[1]
+        if kind in SCALARS:
+            # Pickling a date, time or Decimal gives (constructor, arguments).
+            constructor_arguments = value.__reduce_ex__(_PICKLE_PROTOCOL)[1]
             return [kind.__name__, *self._describe_items(constructor_arguments, max_depth)]
-
-        if table_type_name := library_name(kind):  # from numpy, pandas or the like
+        if table_type_name := library_name(kind):  # such as "numpy.ndarray"
             return self._describe_table(table_type_name, value, max_depth)
+
+        # 4. Classes that define their own key, or for which the user has registered a serializer.
         if hasattr(kind, "__cache_key__"):
             return self._describe_substitute(value, value.__cache_key__(), self._hash_by)
-        if shape := registered_shape(kind):  # the user has registered how to serialize it
-            return self._describe_substitute(value, shape.components(value), hash_by={})
+        if serializer := registered_shape(kind):
+            return self._describe_substitute(value, serializer.components(value), hash_by={})
 
+        # 5. Functions, classes and modules, and finally any other object.
         return self._describe_code(value, max_depth) or self._describe_object(value, max_depth)
 
     # --- containers -----------------------------------------------------------------------------
@@ -598,10 +611,12 @@ class Description:
             digests = [self._hash_batch(batch, max_depth) for batch in columns.batches(items)]
             return [["rows", *digests]]
 
+        # The strings inside a library's object may name files or environment variables.
         if self._context is not _IN_USER_DATA:
             items = self._process_library_strings(items)
 
-        # A primitive is its own description, unless it was declared with `constant`.
+        # A number or string is its own description, which saves a call. But the user may have
+        # passed a long string to `tiercluster.constant`, and then `describe` must see it.
         includes_constant = CONSTANTS and has_constant(items)
         plain_types = () if includes_constant else self._primitive_types
         descriptions = []
@@ -619,19 +634,19 @@ class Description:
         often generate random names.
         """
         if self._context.holder is Holder.LIBRARY:
-            self._note_references(possible_references(items))
+            self._visit_references(possible_references(items))
         elif self._context.holder is Holder.WRAPPER:
             return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
-    def _note_references(self, texts: Sequence[str]) -> None:
+    def _visit_references(self, texts: Sequence[str]) -> None:
         """Record the environment variables (``"${RATE}"``) and data files that strings name."""
         graph = self._graph
         for text in filterfalse(graph.plain_strings.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
                 graph.environment += [(name, val) for name, val in variables if val is not None]
-                self._note_volatile()
+                self._require_rehashing()
                 continue
 
             path = data_path_in(text)
@@ -688,7 +703,7 @@ class Description:
 
     def _describe_substitute(self, value: Any, substitute: Any, hash_by: HashBy) -> list[Any]:
         """Describe an object by its class and a substitute value, such as its ``__cache_key__``."""
-        self._note_volatile()
+        self._require_rehashing()
         class_description = self.describe_any_class(value.__class__)
         return ["identified", class_description, self._hash_separately(substitute, hash_by)]
 
@@ -771,8 +786,11 @@ class Description:
         return True
 
     def _describe_column(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
-        """Describe a list of values in bulk where possible, and otherwise one by one."""
-        if len(items) < MIN_ROWS:
+        """Describe a list of values for hashing, in bulk where possible, since that is quicker.
+
+        The first item of the result is a tag that says which method was used.
+        """
+        if len(items) < MIN_ROWS:  # too few to gain anything from the bulk methods
             return ["few", *self._describe_items(items, max_depth)]
 
         kinds = set(map(type, items))
@@ -781,16 +799,18 @@ class Description:
                 items = list(self._process_library_strings(items))
             return ["leaves", self._hash_primitives(items, kinds)]
 
-        if len(kinds) == 1:
-            description = self._describe_group(items, max_depth, nesting)
-            if description is not None:
-                return description
-        elif len(kinds) <= columns.MAX_KINDS:
-            # Mixed types are split into one column for each type.
+        if 1 < len(kinds) <= columns.MAX_KINDS:
+            # Split a mix of types into one list for each type.
             group_numbers, groups = columns.group_by_type(items)
             descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
             return ["kinds", group_numbers, *descriptions]
 
+        if len(kinds) == 1:
+            bulk_description = self._describe_group(items, max_depth, nesting)
+            if bulk_description is not None:
+                return bulk_description
+
+        # There are too many types, or the one type has no bulk method. So go one by one.
         descriptions = [
             self.describe(item, max_depth) for item in self._process_library_strings(items)
         ]
@@ -815,8 +835,8 @@ class Description:
         if group_columns is None:
             return None
 
-        self._note_group(group)
-        self._note_module(package_of(kind))
+        self._visit_group(group)
+        self._record_module(package_of(kind))
         outer_context = self._context
         if are_records:
             description = ["group", self._describe_class(kind)]
@@ -833,18 +853,21 @@ class Description:
         return description
 
     def _needs_special_rule(self, group: Column) -> bool:
-        """Return whether a rule for single values applies to any of these values of one class."""
+        """Return whether these values of one class must be hashed one by one, and not in bulk."""
         kind: type = type(group[0])
         if spoofs_class(kind):
-            return True
-        if CONSTANTS and self.trusts_constants and has_constant(group):
-            return True
-        if kind not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
-            return True
+            return True  # a proxy, which has to be refused
 
-        # A module's globals inside a library object must be refused; see `_describe_dict`.
-        is_library_dict = kind is dict and self._context is not _IN_USER_DATA
-        return is_library_dict and _any_has_key(group, "__builtins__")
+        if CONSTANTS and self.trusts_constants and has_constant(group):
+            return True  # the user has passed one to `tiercluster.constant`, so its hash is known
+
+        if kind not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
+            return True  # the user's ``hash_by`` option says how to hash them
+
+        # A dict with the key "__builtins__" holds the globals of a module. If a library's object
+        # refers to one, `_describe_dict` has to refuse it.
+        is_inside_library_object = self._context is not _IN_USER_DATA
+        return kind is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
 
     def _split_records(self, records: Column, max_cells: int) -> list[Column] | None:
         """Split instances of a plain data class into columns of attribute names and values.
@@ -860,7 +883,7 @@ class Description:
             return None
 
         try:
-            self._describe_class(kind)
+            self._describe_class(kind)  # called only to find out whether it raises
             attribute_dicts, extras = states_of_records(records)
         except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
             return None
@@ -868,15 +891,19 @@ class Description:
         attribute_columns = columns.split_into_columns(attribute_dicts, max_cells)
         if attribute_columns is None:
             return None
-        _, names, _ = attribute_columns
+        _lengths, names, _values = attribute_columns
         has_internal_caches = bool(cache_roles(kind, tuple(dict.fromkeys(names))))
         if has_internal_caches:
             return None
 
         if is_compared_by_identity(kind):
-            # Such objects need reference numbers, so that later occurrences can refer to them.
             may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
-            if may_be_sentinel or not self._assign_numbers(records):
+            if may_be_sentinel:
+                return None
+
+            # Number the objects, so that the hash shows if one of them occurs again later.
+            are_all_new = self._assign_numbers(records)
+            if not are_all_new:
                 return None
         return [*attribute_columns, extras]
 
@@ -898,7 +925,7 @@ class Description:
         graph.numbered += records
         return True
 
-    def _note_group(self, group: Column) -> None:
+    def _visit_group(self, group: Column) -> None:
         """Record values that are described in bulk, and so do not pass through `describe`."""
         are_mutable = type(group[0]).__hash__ is None
         if are_mutable and self._context is _IN_USER_DATA:
@@ -929,10 +956,11 @@ class Description:
 
     def _defer_cache(self, name: str, role: Role, value: Any) -> None:
         """Queue the entries of the cache in the attribute ``name``, to be hashed after the walk."""
+        # Each entry is a key and a value. The key is ``()`` if the attribute holds a single value.
         entries: list[tuple[tuple[Any, ...], Any]]
         if role is Role.MEMO and type(value) in _DICT_TYPES:
             entries = [((key,), item) for key, item in list(value.items())]
-        elif value is None and role is not Role.PROPERTY:
+        elif value is None and role is not Role.CACHED_PROPERTY:
             entries = []  # None means "not loaded yet", except as the result of a cached property
         else:
             entries = [((), value)]
@@ -942,30 +970,30 @@ class Description:
             entry = _DeferredEntry(graph.objects, name, key, role, item, self._context)
             graph.deferred_entries.append(entry)
 
-    def _complete_fingerprint(self, core_digest: bytes) -> Fingerprint:
+    def _complete_fingerprint(self, digest_without_caches: bytes) -> Fingerprint:
         """Build the fingerprint of the value that was just walked.
 
-        ``core_digest`` is the value's hash without the internal caches of its objects, such as
-        cached properties. Those are hashed now.
+        The internal caches of its objects, such as cached properties, were skipped, and are hashed
+        now.
         """
         graph = self._graph
         caches = _HashedCaches()
         for deferred in graph.deferred_entries:
-            self._add_cache_entry(deferred, core_digest, caches)
+            self._add_cache_entry(deferred, digest_without_caches, caches)
 
         return Fingerprint(
-            digest=self._add_details(core_digest, caches.entries_in_key),
-            core_digest=core_digest,
+            digest=self._add_details(digest_without_caches, caches.entries_in_key),
+            digest_without_caches=digest_without_caches,
             entries=caches.all_entries,
             positions=graph.stream_positions,
-            refusal=caches.first_error,
+            hashing_error=caches.first_error,
             secrets=self.secrets,
             objects=graph.user_objects,
             kinds=set(map(type, graph.numbered)),
         )
 
     def _add_cache_entry(
-        self, deferred: _DeferredEntry, core_digest: bytes, caches: _HashedCaches
+        self, deferred: _DeferredEntry, digest_without_caches: bytes, caches: _HashedCaches
     ) -> None:
         """Hash one entry of an object's internal cache, and add it to ``caches``.
 
@@ -977,26 +1005,28 @@ class Description:
         enclosing_graphs = [self._graph, *self._enclosing_graphs]
         key_digest, fingerprint = child._hash_cache_entry(deferred, enclosing_graphs)
 
-        entry_id = digest_of([core_digest, deferred.object_index, deferred.attribute, key_digest])
-        entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.core_digest)
+        entry_id = digest_of(
+            [digest_without_caches, deferred.object_index, deferred.attribute, key_digest]
+        )
+        entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.digest_without_caches)
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
 
-        fill = find_fill(entry_id, entry)
+        fill = find_fill(entry_id, entry)  # the record that a cached function has made this entry
         if fill is None:
-            # The program itself may have assigned this entry, so it can affect the result.
+            # The program itself may have assigned the entry, so it can affect the result.
             caches.entries_in_key.append([entry_id, fingerprint.digest])
-            caches.first_error = caches.first_error or fingerprint.refusal
+            caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
         elif fill.replaced_digest:
             # Use what was there before the cached function ran, so that the key stays the same.
             caches.entries_in_key.append([entry_id, fill.replaced_digest])
 
-    def _add_details(self, core_digest: bytes, cache_entries: list[list[bytes]]) -> bytes:
+    def _add_details(self, digest_without_caches: bytes, cache_entries: list[list[bytes]]) -> bytes:
         """Extend a value's hash with details such as its caches and the positions of its streams.
 
-        These details belong in a key. They are kept out of ``core_digest`` because they can change
-        while the value is merely read, and ``core_digest`` serves to detect mutations.
+        These details belong in a key. They are added separately because they can change while the
+        value is merely read, and the hash without them serves to detect mutations.
         """
         graph = self._graph
         caches = [cache_entries, graph.cache_owner_repeats] if cache_entries else []
@@ -1009,8 +1039,8 @@ class Description:
             *graph.unsorted_matrix_digests,
         ]
         if not any(details):
-            return core_digest
-        return digest_of([core_digest, details])
+            return digest_without_caches
+        return digest_of([digest_without_caches, details])
 
     def _find_shared_objects(self) -> list[tuple[int, int]]:
         """Return where the walked argument repeats a mutable object; see `_SharingTracker`."""
@@ -1036,7 +1066,9 @@ class Description:
             key_digest = self.digest(entry.key)
             return key_digest, self.fingerprint(entry.value)
         except TypeError as error:
-            return key_digest, Fingerprint(digest=b"", core_digest=b"", refusal=str(error))
+            return key_digest, Fingerprint(
+                digest=b"", digest_without_caches=b"", hashing_error=str(error)
+            )
 
     # --- arrays and tables ----------------------------------------------------------------------
 
@@ -1045,19 +1077,20 @@ class Description:
 
         ``type_name`` names its class, as in "numpy.ndarray".
         """
-        self._note_module(type_name)
+        self._record_module(type_name)
         is_from_torch = type_name.startswith("torch.")
         if is_from_torch and hasattr(value, "requires_grad"):
             self.has_tensors = True
 
         if type_name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
+            # The array holds Python objects. ``flags.fnc`` says whether it is in Fortran order.
             hash_elements = partial(self._hash_separately, hash_by={})
             digest = columns.digest_of_object_array(value, hash_elements)
             return [type_name, value.shape, value.flags.fnc, digest]
 
         kind: type = type(value)
         shape = library_shape(kind)
-        split = shape.key or shape.components
+        split = shape.key or shape.components  # some types have a special form for cache keys
         try:
             components = list(split(value))
         except TypeError:  # for example, a data frame with a custom attribute
@@ -1108,7 +1141,7 @@ class Description:
 
     def _describe_module(self, module: ModuleType) -> list[Any]:
         name = module_name(globals_in(module))
-        self._note_module(name)
+        self._record_module(name)
         symbol = Symbol(SymbolKind.MODULE, name)
         if is_user_code(module):
             return ["module", self._add_definition(module, symbol)]
@@ -1126,11 +1159,12 @@ class Description:
 
         exported_name = callables.exported_name(unpatched(value))
         if exported_name:  # a library's function, such as `numpy.mean`
-            self._note_module(exported_name)
+            self._record_module(exported_name)
             return ["imported", exported_name]
 
         if kind is FunctionType:
-            # Such a closure may lead to a whole application, as from a web request.
+            # A library's callback inside an object such as a web request may lead to the whole
+            # application, which is too much to hash.
             if self._context.possible_handle is not None and callables.is_library_closure(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._add_definition(value, callables.function_symbol(value))]
@@ -1146,7 +1180,7 @@ class Description:
         The description consists of the wrapped function and the decorator's options.
         """
         kind: type = type(wrapper)
-        self._note_module(package_of(kind))
+        self._record_module(package_of(kind))
         if kind is LRU_CACHE_WRAPPER:
             function_name = str(getattr(wrapper, "__name__", "a function"))
             self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
@@ -1207,7 +1241,7 @@ class Description:
         if _is_generated_for_user(kind):
             return [self._add_definition(kind, name)]
 
-        self._note_module(package_of(kind))
+        self._record_module(package_of(kind))
         return [str(name), kind.__qualname__]
 
     # --- other objects --------------------------------------------------------------------------
@@ -1269,8 +1303,8 @@ class Description:
         if id(value) in self._handles:  # already known to contain something unhashable
             raise self._handles[id(value)].error
 
-        # A logger or a lock does not affect results. But inside a library's object, a lock is a
-        # sign that the object is a handle, such as a connection, so it must not be overlooked.
+        # A logger or a lock does not affect results, so it is skipped. But not inside a library's
+        # object, where a lock is the sign of a connection or a similar handle.
         if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
             return ["inert"]
 
@@ -1280,8 +1314,8 @@ class Description:
             if singleton_name:
                 return ["imported", singleton_name]
 
-        # Code can tell such an object from an equal copy, so it is represented by a number. Its
-        # state is described when it comes out of the queue.
+        # Without ``__eq__``, code can tell an object from an equal copy. So represent it by a
+        # number for now, and describe its state when it comes out of the queue.
         if is_compared_by_identity(kind) and value is not self._graph.dequeued:
             return self._graph.enqueue(value, self._context)
 
@@ -1378,7 +1412,11 @@ class Description:
         return State({})
 
     def _context_inside(self, value: Any) -> _Context:
-        """Return the context in which to describe the attributes of an object."""
+        """Return the context in which to describe the attributes of an object.
+
+        The context says whether those attributes are the user's data or a library's, and which
+        enclosing object may be a handle to something outside the process, such as a connection.
+        """
         kind: type = type(value)
         if is_user_code(kind):
             return _IN_USER_DATA
@@ -1421,7 +1459,8 @@ class Description:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
         if self._context.holder is Holder.WRAPPER:
-            # A decorator pickles its options. Complex objects that it omits are compiled code.
+            # The object is a decorator's wrapper. Its options are in its pickle. A complex object
+            # that the pickle omits is probably compiled code, so leave that out.
             attrs = {
                 name: attribute
                 for name, attribute in attrs.items()

@@ -264,6 +264,7 @@ def _vocabulary_state(vocab: Any) -> State:
 
     A word is included only if the program has changed its flags, as with ``is_stop = True``.
     """
+    # Each rule is a flag, such as IS_STOP, and the function that computes it for a word.
     getters = vocab.lex_attr_getters
     rules = {(flag, test) for flag, test in getters.items() if flag in _WORD_FLAG_IDS}
     # spaCy's own functions always give the same answer, which can be memoized. Other rules, such as
@@ -393,6 +394,8 @@ def _scanned_sources(plan: bytes) -> list[str]:
         TypeError: The plan reads something other than local files and in-memory frames.
     """
     sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
+
+    # The plan is MessagePack, in which a byte such as \xa4 starts a string of that length (4).
     scan_count = plan.count(b"\xa4Scan")
     file_scan_count = plan.count(b"\xa7sources\x81\xa5Paths")
 

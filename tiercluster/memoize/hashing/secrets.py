@@ -31,7 +31,7 @@ _SECRET_NAME = lazy_pattern(
 )
 _TOKENIZER_SETTING = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
 _AMBIGUOUS_NAME = lazy_pattern(r"(?<!API_)(?<!API)(?<!ACCESS_)(?<!SECRET_)(KEY|TOKEN|AUTH)$", re.I)
-CURSOR = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
+PAGE_TOKEN_NAME = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
 NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
 LOGIN_COOKIE: Final = r"(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)"
 
@@ -63,7 +63,11 @@ def is_secret(name: str, value: str | None) -> bool:
 @lru_cache(MAX_CLASSES)
 def may_hold_secret(name: object) -> bool:
     """Return whether an attribute of this name is a usual place for a credential."""
-    if type(name) is not str or name.upper().endswith(NOT_THE_SECRET) or CURSOR().search(name):
+    if (
+        type(name) is not str
+        or name.upper().endswith(NOT_THE_SECRET)
+        or PAGE_TOKEN_NAME().search(name)
+    ):
         return False
     return name.endswith(("key", "headers")) or bool(_SECRET_NAME().search(name))
 
@@ -119,7 +123,8 @@ def _is_surely_credential(name: str, value: str) -> bool:
 
     Only such a value may be masked wherever it occurs. A password such as "postgres" may not.
     """
-    if not may_hold_secret(name.lower().replace("key_id", "key")):  # as in AWS_ACCESS_KEY_ID
+    # Treat a name such as AWS_ACCESS_KEY_ID like that of the key itself.
+    if not may_hold_secret(name.lower().replace("key_id", "key")):
         return False
     if _AMBIGUOUS_NAME().search(name):  # such as SORT_KEY or MASK_TOKEN
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
@@ -141,7 +146,9 @@ def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) ->
     """
     prefix, space, last_word = text.rpartition(" ")
     name = variables.get(last_word)
-    # If the program has changed the variable, it may be switching among its users' accounts.
+
+    # Mask only the first value that the variable has had. A program that changes the variable may
+    # be switching among its users' accounts, which must not share results.
     if name is None or not is_first(name, last_word):
         return text
 

@@ -36,6 +36,7 @@ class SetSorter:
         if PRIMITIVES.issuperset(map(type, members)):
             return members  # visiting a primitive has no side effects, so any order will do
 
+        # Look deeper and deeper into the members, until their hashes tell all of them apart.
         for depth in DEPTHS:
             digests = {self._rough_hash(member, depth) for member in members}
             all_differ = len(digests) == len(members)

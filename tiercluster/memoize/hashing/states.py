@@ -174,13 +174,15 @@ def is_record(kind: type) -> bool:
         _overrides(kind, method) for method in ("__cache_key__", "__call__", "__class__")
     )
     if has_special_rule or registered_shape(kind):
-        return False
-    if kind in (dict, tuple) or native_base(kind) not in _RECORD_NATIVE_BASES:
+        return False  # such a class is not hashed by its attributes
+
+    builtin_base = native_base(kind)  # the nearest base class that is implemented in C
+    if kind in (dict, tuple) or builtin_base not in _RECORD_NATIVE_BASES:
         return False
     if derives_from(kind, "pydantic.main:BaseModel"):
         return True
-    if native_base(kind) is object and not is_user_code(kind):
-        return False
+    if builtin_base is object and not is_user_code(kind):
+        return False  # an ordinary class from a library may hold anything
 
     # A base class from any other package may give the object more than plain data.
     base_packages = {package_of(base) for base in kind.__mro__ if not is_user_code(base)}
@@ -307,14 +309,16 @@ def _state_from_pickle_protocol(value: Any) -> State:
     reduced = _reduce(library_class, value)
     if isinstance(reduced, str):  # pickle would store only the name of a global
         return _state_of_global(value, name=reduced)
-    reduction = _Reduction(*reduced[: len(_Reduction._fields)])
+    reduction = _Reduction(*reduced[: len(_Reduction._fields)])  # further items are not state
 
-    # A nested pickle differs among processes, so the object's attributes are used instead.
+    # Some objects put ready-made pickles into their state. Those bytes differ among processes, so
+    # use the object's attributes instead.
     parts = [*(reduction.arguments or ()), reduction.state]
     if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
         return State(_attributes(value), is_direct=True)
 
     if reduction.state is None and reduction.list_items is None and reduction.dict_items is None:
+        # A pickle with only constructor arguments may hide an open file or socket.
         _refuse_if_holds_os_resource(value)
     return _state_from_reduction(value, library_class, reduction)
 
@@ -362,7 +366,7 @@ def _without_private_caches(kind: type, attrs: dict[str, Any]) -> dict[str, Any]
     private_caches = [
         name
         for name, role in cache_roles(kind, tuple(attrs)).items()
-        if role is Role.PROPERTY and name.startswith("_")
+        if role is Role.CACHED_PROPERTY and name.startswith("_")
     ]
     if not private_caches:
         return attrs

@@ -61,22 +61,18 @@ class Advisories:
         Args:
             call: The call, after the function has run.
             secrets: The environment variables with secrets that the function has read.
-            inherited: The advisories of the other cached results that the function has used.
+            inherited: The versions and secrets of other cached results that the function has used.
         """
         advisories = [*inherited, *self._library_versions(call)]
 
         all_secrets = {**secrets, **call.secrets}
         for name, value in sorted(all_secrets.items()):
-            writer = _user_id()
-            secret_hash = _hash_secret(name, value, writer)
-            if secret_hash is not None:
-                advisory = Input(
-                    Kind.SECRET, Root.NONE, os.fsencode(name), pattern=writer, states=(secret_hash,)
-                )
+            advisory = _secret_as_input(name, value)
+            if advisory is not None:
                 advisories.append(advisory)
 
-        distinct = tuple(dict.fromkeys(advisories))
-        return distinct[:MAX_ADVISORIES]
+        without_duplicates = tuple(dict.fromkeys(advisories))
+        return without_duplicates[:MAX_ADVISORIES]
 
     def _library_versions(self, call: Call) -> list[Input]:
         """Return the versions of the libraries that a call's arguments and code refer to."""
@@ -84,7 +80,8 @@ class Advisories:
         for reach in call.reaches:
             modules = modules.union(reach.labels.modules)
 
-        # An import may reveal a library's ``__version__``, so the answer lasts until the next one.
+        # A library's ``__version__`` is known only once it is imported. So look the versions up
+        # again whenever the number of loaded modules has changed.
         memo_key = (modules, len(sys.modules))
         versions = self._versions.get(memo_key)
         if versions is None:
@@ -106,12 +103,14 @@ class Advisories:
     def warning_for(self, changed: Input) -> Caveat:
         """Return the warning that a library or secret has changed since a result was computed."""
         subject = f"the {changed.change}"
-        # A secret that another user has recorded more likely belongs to another account than to an
-        # earlier rotation. The field ``pattern`` identifies that user.
-        if changed.kind is Kind.SECRET and changed.pattern != _user_id():
+
+        # For a secret, the field ``pattern`` holds the id of the user who has recorded it.
+        is_other_users_secret = changed.kind is Kind.SECRET and changed.pattern != _user_id()
+        if is_other_users_secret:
+            # That user probably has another account, so the secret has not just been rotated.
             return Caveat(_OTHER_ACCOUNT, subject, _NAME_ACCOUNT, changed.option)
 
-        option_prefix = changed.option.partition(":")[0]
+        option_prefix = changed.option.partition(":")[0]  # "env" for "env:API_KEY"
         remedy = f"{self._how_to_recompute}. {_KEEP_IT.format(option_prefix)}"
         return Caveat(_OUTDATED, subject, remedy, changed.option)
 
@@ -135,6 +134,16 @@ def _read_versions(modules: frozenset[str]) -> list[Input]:
     libraries = [package for package in sorted(packages) if is_library(package)]
     inputs = [version_input(Kind.LIBRARY, library) for library in libraries]
     return [library for library in inputs if library.version]
+
+
+def _secret_as_input(name: str, value: str) -> Input | None:
+    """Return the record to store for a secret, or None if it cannot be hashed safely."""
+    user_id = _user_id()
+    secret_hash = _hash_secret(name, value, writer=user_id)
+    if secret_hash is None:
+        return None
+    # A secret has no glob pattern, so that field says which user has recorded it.
+    return Input(Kind.SECRET, Root.NONE, os.fsencode(name), pattern=user_id, states=(secret_hash,))
 
 
 def _hash_secret(name: str, value: str, writer: bytes) -> bytes | None:

@@ -71,10 +71,13 @@ class ArgumentHasher:
 
         Args:
             call: The call to fill in.
-            reach: The function's code and variables; None if only the key prefix is wanted.
+            reach: The function's code and variables. None if only the key prefix is wanted.
 
         Returns:
-            The call's ``inputs``, and the classes and functions in its arguments.
+            The hash of each argument, and the classes and functions that the arguments hold.
+
+        Raises:
+            NoKey: An argument cannot be hashed exactly.
         """
         description = self.new_description()
         call.arguments = self._settings.parameters.arguments(call.args, call.kwargs)
@@ -84,22 +87,22 @@ class ArgumentHasher:
 
         for argument in call.arguments:
             fingerprint = self.fingerprint(argument, description, reach)
-            if fingerprint.refusal and reach is not None:
-                raise self.no_key_error(argument, fingerprint.refusal)
+            if fingerprint.hashing_error and reach is not None:
+                raise self.no_key_error(argument, fingerprint.hashing_error)
             inputs[argument_symbol(argument.name)] = fingerprint.digest
 
             if type(argument.value) not in PRIMITIVES:
                 mutable_arguments.append((argument, fingerprint))
-                if description.has_store:
+                if description.has_store:  # the argument holds a database client or the like
                     description.has_store = False  # reset it for the next argument
                     self._warn_of_data_store(argument.name)
             elif argument.value is None and reach is not None:
-                self._warn_if_seed(argument.name)
+                self._warn_if_seed(argument.name)  # ``seed=None`` asks for a new random result
 
-            # `invalidate` finds results by their prefix. That must work after a default is edited,
-            # and whatever an object has cached internally, so the prefix omits both.
+            # `invalidate` finds results by their prefix, which must therefore be stable. So it
+            # omits defaults, which may be edited, and the internal caches of objects.
             if argument.default is Parameter.empty or not self._is_default(argument, fingerprint):
-                prefix_parts.append((argument.slot, fingerprint.core_digest))
+                prefix_parts.append((argument.slot, fingerprint.digest_without_caches))
 
         call.group = self.key_prefix(prefix_parts)
         call.inputs = inputs
@@ -143,7 +146,9 @@ class ArgumentHasher:
         except TypeError as error:
             if value is not argument.default:
                 raise self.no_key_error(argument, error) from error
-            # Defaults are also hashed with the function's code, as far as that is possible.
+
+            # An unhashable default is tolerated. What can be hashed of it is already in the key,
+            # together with the function's code.
             if reach is not None:
                 self._report_unhashable_default(argument, reach, error)
             return _NO_FINGERPRINT
@@ -177,7 +182,7 @@ class ArgumentHasher:
             default_fingerprint = self.new_description().fingerprint_argument(argument.default)
         except TypeError:
             return False
-        return default_fingerprint.core_digest == fingerprint.core_digest
+        return default_fingerprint.digest_without_caches == fingerprint.digest_without_caches
 
     def no_key_error(self, argument: Argument, reason: object) -> NoKey:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
@@ -204,9 +209,9 @@ class ArgumentHasher:
             self._settings.caveats.add(unnoticed_store(argument_symbol(parameter), parameter))
 
     def excluded_paths(self, call: Call) -> tuple[str, ...]:
-        """Return the path arguments that ``ignore`` or ``hash_by`` covers, with final slashes.
+        """Return the path arguments whose files are not inputs, due to ``ignore`` or ``hash_by``.
 
-        The files at and below these paths are not inputs.
+        Each path is absolute and ends with a slash, so that it can be used as a prefix.
         """
         tracking = self._tracking
         if not tracking.ignored and not tracking.hash_by:
@@ -214,11 +219,13 @@ class ArgumentHasher:
 
         paths = []
         for name, value in self._settings.parameters.by_name(call.args, call.kwargs).items():
-            # Excluding the current directory would hide nearly every file.
-            may_be_path = issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
-            if not may_be_path:
+            if not issubclass(type(value), str | PurePath):
                 continue
-            if name in tracking.ignored or issubclass(type(value), tuple(tracking.hash_by)):
+            if str(value) in ("", "."):
+                continue  # excluding the current directory would hide nearly every file
+
+            has_hash_by_rule = issubclass(type(value), tuple(tracking.hash_by))
+            if name in tracking.ignored or has_hash_by_rule:
                 paths.append(f"{os_path.abspath(value)}/")
         return tuple(paths)
 
@@ -246,7 +253,8 @@ class ArgumentHasher:
         if advice_by_name:
             raise self._report_changed(advice_by_name)
 
-        # The run may have filled caches inside the arguments. That must not change their keys.
+        # The run may have filled caches inside the arguments, such as a `cached_property`. Remember
+        # that, so that the next call with the same objects gets the same key.
         for argument in arguments:
             remember_fills(argument.before, argument.after)
         call.loads = [load for argument in arguments for load in lazy_loads_in(argument.after)]

@@ -58,8 +58,8 @@ def is_generator(function: Callable[..., Any]) -> bool:
 def require_class(cached: Any, args: Sequence[Any]) -> None:
     """Check that the arguments of a cached class method begin with its class.
 
-    Since Python 3.13, `classmethod` binds only the call itself. ``Model.load.invalidate(1)`` gets
-    no class, and would look for the result of a call that was never made.
+    Since Python 3.13, ``Model.load(1)`` is given the class, but ``Model.load.invalidate(1)`` is
+    not. Without this check, it would look for the result of a call that was never made.
 
     Raises:
         TypeError: The class is missing.
@@ -68,7 +68,7 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
     if not owner:  # a top-level function
         return
 
-    # `isinstance` would read `__class__`, and so load a lazy object.
+    # Avoid `isinstance` here: it reads `__class__`, which would make a lazy proxy load its object.
     begins_with_class = bool(args) and issubclass(type(args[0]), type)
     if begins_with_class and any(base.__qualname__ == owner for base in args[0].__mro__):
         return
@@ -92,7 +92,7 @@ def _is_class_method(cached: Any, owner: str, name: str) -> bool:
     if member is not None:
         return isinstance(member, classmethod) and member.__func__ is cached
 
-    # The class cannot be found by its name, so go by the convention.
+    # The class cannot be found by its name, so go by the name of the first parameter.
     parameters = signature_of(cached, follow_wrapped=True).parameters
     return next(iter(parameters), None) == "cls"
 
@@ -168,10 +168,13 @@ class Parameters:
             if parameter.kind not in VARIADIC:
                 arguments.append(Argument(self._slots[position], name, value, parameter.default))
             elif name in self._ignored and self._outer == self._inner:
-                continue  # ``ignore=["kwargs"]`` means the function's own, never a wrapper's
+                # ``ignore=["kwargs"]`` drops the function's own ``**kwargs``, but not those
+                # of a decorator's wrapper with another signature, which hold the real arguments.
+                continue
             elif parameter.kind is Parameter.VAR_KEYWORD:
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
+                # If a wrapper passes ``*args`` on unchanged, the inner signature gives their names.
                 is_matched = not self._are_args_shifted and fits(self._inner, args, kwargs)
                 arguments += self._expand_star_args(name, value, position, is_matched)
         return arguments
@@ -284,10 +287,11 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     if args_name is None:
         return False
 
-    leading_count = code.co_argcount
+    leading_count = code.co_argcount  # the named parameters before ``*args``
     if is_callable_object:
         leading_count -= 1  # the caller does not pass ``self``
 
+    # Find the names under which the wrapper's code can call the function that it wraps.
     variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
     wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
     return shifts_arguments(code, args_name, leading_count, wrapped_names)

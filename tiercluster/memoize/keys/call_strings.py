@@ -20,14 +20,15 @@ def collect_call_strings(
 
     Args:
         function: The user's function.
-        call: The call.
+        call: The call. Its ``reaches`` hold the code and the variables that it refers to.
         extra_values: Further values to search, such as the items of a batch.
     """
     reaches = call.reaches
     code_strings = {text for reach in reaches for text in reach.files.strings}
 
+    # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
     directories = {path for reach in reaches for path in reach.files.module_directories}
-    for package in code_strings & sys.modules.keys():  # as in `importlib.resources.files("shop")`
+    for package in code_strings & sys.modules.keys():
         directories.update(directories_of(package))
 
     # A path such as "~/data/*.csv" does not exist, but the code that reads it will expand it.
@@ -35,17 +36,20 @@ def collect_call_strings(
     passed_values = (*extra_values, *(argument.value for argument in call.arguments))
 
     return CallStrings(
-        codes=[reached.__code__ for reach in reaches for reached in reach.definitions.functions],
+        # From the code:
+        function_code=getattr(innermost(function), "__code__", None),
+        codes=[helper.__code__ for reach in reaches for helper in reach.definitions.functions],
         libraries={name for reach in reaches for name in reach.names.identifiers},
         identifiers={name for reach in reaches for name in reach.names.read},
         code_strings=code_strings | patterns,
-        function_code=getattr(innermost(function), "__code__", None),
+        package_directories=directories,
+        # From the variables that the code reads:
+        variable_values=[getter() for reach in reaches for getter in reach.files.getters],
+        variable_paths={path for reach in reaches for path in reach.files.paths},
+        variable_strings={string for reach in reaches for string in reach.files.variable_strings},
+        # From the arguments:
         arguments={argument.name: argument.value for argument in call.arguments},
         argument_values=passed_values,
-        variable_values=[getter() for reach in reaches for getter in reach.files.getters],
         argument_strings={text for value in passed_values for text in strings_in(value)},
         argument_paths=call.paths,
-        variable_paths={path for reach in reaches for path in reach.files.paths},
-        package_directories=directories,
-        variable_strings={string for reach in reaches for string in reach.files.variable_strings},
     )

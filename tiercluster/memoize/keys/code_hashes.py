@@ -36,6 +36,10 @@ MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one
 _NOT_IN_KEY = "finds {} through a pickle or a name, and will not notice edits of it"
 
 
+# The code and variables that a key covers, and the hashes of the definitions that were added last.
+HashedDefinitions = tuple[list[Reach], dict[Symbol, bytes]]
+
+
 class CodeVersion(NamedTuple):
     """A function's code and variables, and a hash of those and of the decorator's options."""
 
@@ -72,6 +76,7 @@ class CodeHasher:
             raise self._no_key_error(error) from error
         self._report_warnings(reach)
 
+        # The function may have been edited, which outdates what was derived from its old code.
         settings.reload_parameters()
         self._indexed_variables = None
         return CodeVersion(reach, version_of(digest_of([reach.digest, settings.option_digests])))
@@ -89,11 +94,12 @@ class CodeHasher:
 
     def hash_selected_parts(self, call: Call, reach: Reach) -> SelectedInputs:
         """Hash the parts of variables that the arguments select, such as ``RATES[country]``."""
+        # The hashes of earlier calls can be reused until the function's code or variables change.
         variables = self._indexed_variables
         if variables is None or variables.reach is not reach:
             variables = self._indexed_variables = IndexedVariables(reach)
 
-        # A key in ``**kwargs`` may have the name of a positional-only parameter, which must win.
+        # In ``def f(a, /, **kwargs)``, two arguments may be called "a". Reversing keeps the first.
         arguments = {argument.name: argument.value for argument in reversed(call.arguments)}
         try:
             selected = variables.select(arguments)
@@ -106,30 +112,33 @@ class CodeHasher:
         return selected
 
     def hash_definitions(
-        self, definitions: Mapping[Symbol, Any], reaches: list[Reach], checked: dict[int, Reach]
-    ) -> dict[Symbol, bytes]:
-        """Hash the code of the classes and functions in a call's arguments, and return the hashes.
+        self,
+        definitions: Mapping[Symbol, Any],
+        reaches: Sequence[Reach],
+        batch_cache: dict[int, Reach],
+    ) -> HashedDefinitions:
+        """Hash the code of the classes and functions that were passed in a call's arguments.
 
         Args:
             definitions: The classes and functions.
-            reaches: The code and variables in the key so far. Those of each definition are added.
-            checked: The results that other items of the same batch have already obtained, by the id
-                of the definition. New results are added.
+            reaches: The code and variables that the key covers so far.
+            batch_cache: Lets the items of a batch share the work, by the id of each definition.
         """
         ordered = sorted(definitions.items())
+        all_reaches = list(reaches)
         for _, definition in ordered:
-            if id(definition) not in checked:
-                checked[id(definition)] = self._reach_of_argument(definition, reaches)
-            reaches.append(checked[id(definition)])
+            if id(definition) not in batch_cache:
+                batch_cache[id(definition)] = self._reach_of_argument(definition, all_reaches)
+            all_reaches.append(batch_cache[id(definition)])
 
         digests = {}
         for symbol, definition in ordered:
-            # `isinstance` can tell a class from an identical one that has replaced it. So the hash
-            # also shows whether the other code refers to this very class.
-            labels = [reach.definitions.class_labels.get(id(definition)) for reach in reaches]
-            code_digest = checked[id(definition)].digest
-            digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, labels])
-        return digests
+            # After a class is redefined, ``isinstance(old_object, Order)`` is False, although both
+            # classes have the same code. So also hash where else this very class object is used.
+            uses = [reach.definitions.class_labels.get(id(definition)) for reach in all_reaches]
+            code_digest = batch_cache[id(definition)].digest
+            digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, uses])
+        return all_reaches, digests
 
     def _reach_of_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
         """Hash a class or function in an argument, or reuse an earlier result that is still valid.
@@ -140,20 +149,24 @@ class CodeHasher:
         """
         # The definition's docstring matters only if the cached function reads docstrings.
         introspected = frozenset(others[0].names.possible_attributes.intersection(INTROSPECTED))
+
+        # Avoid hashing the large packages again that the rest of the key already covers.
         sibling = _with_most_summaries(others)
-        # Use only two values here, so that most calls can share a result whatever else they pass.
+
+        # The work for one key is limited. Round the work so far to all or nothing, because the
+        # exact amount differs from call to call, and would keep them from sharing a result.
         is_budget_spent = sum(reach.work for reach in others) > MAX_TOTAL_WORK
         earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
 
-        # A cached reach keeps its definition alive, so the id stays valid.
+        # The id is safe to use as a key, because a cached result keeps its definition alive.
         cache_key = (id(definition), introspected, earlier_work)
         cached = self._other_reaches.get(cache_key)
         if cached is not None and cached.origin.sibling is sibling and cached.is_current():
             return cached
 
         reach = self._hash_argument_code(definition, introspected, sibling, earlier_work)
-        is_local = "<" in getattr(definition, "__qualname__", "")
-        if not is_local:  # caching a closure could keep a lot of data alive
+        is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
+        if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
             self._other_reaches.put(cache_key, reach)
         return reach
 
@@ -223,17 +236,19 @@ class CodeHasher:
             ImportedLate: The run has imported code that the key does not cover.
             SerializationError: Something other than the function has changed code or variables.
         """
-        release_unused()
+        release_unused()  # free the declared constants that the program has dropped
         outdated = [reach for reach in call.reaches if not reach.is_current()]
         if not outdated:
             return
 
+        changed_by_others = []
         try:
-            changed = [symbol for reach in outdated for symbol in reach.accept_own_changes()]
+            for reach in outdated:
+                changed_by_others += reach.accept_own_changes()
         except UnhashableVariable as error:
-            changed = [Symbol(SymbolKind.VARIABLE, error.name)]
-        if changed:
-            raise _changed_during_run(call, changed)
+            changed_by_others = [Symbol(SymbolKind.VARIABLE, error.name)]
+        if changed_by_others:
+            raise _changed_during_run(call, changed_by_others)
 
         # Hashing the function again produces the warnings about the changes that it has made.
         reach = self.current_version().reach

@@ -107,17 +107,20 @@ class DefaultKeys:
         call.reaches = [reach]
         inputs, definitions = self.arguments.hash_arguments(call, reach)
 
-        # ``inputs`` is the call's own dict. Most calls add nothing more to it.
+        # Add the hashes that only some calls need. ``inputs`` is the dict that the call holds.
         if definitions or reach.indexed_variables or reach.names.query_runners:
             inputs |= self._hash_what_arguments_refer_to(call, definitions)
         if call.uses_tensors:
-            inputs[_TORCH_MODE] = digest_of(torch_mode())
-        # Even with ``watch=False``, the run is watched if a cached caller must know what it reads.
+            inputs[_TORCH_MODE] = digest_of(torch_mode())  # `no_grad` and `autocast` affect results
+
+        # With ``watch=False``, a run's file reads are not recorded, so its result gets another key.
+        # The option is overridden if another cached function, which called this one, is recording.
         if not self._watch_option and not is_watched():
             call.is_watched = False
             inputs[_WATCH_OPTION] = digest_of("off")
 
-        # A stored result refers to its classes by name. The function's own classes take precedence.
+        # Let the unpickler find the classes that a stored result names. The function's own classes
+        # are added last, so that they win over those of the same name in arguments.
         for reach in reversed(call.reaches):
             if reach.definitions.classes and (scope := current_scope.get()) is not None:
                 scope.call_classes.update(reach.classes_by_name)
@@ -125,7 +128,7 @@ class DefaultKeys:
         call.check_s = cpu_time() - started_at
         call.checked_at = monotonic()
         if call.has_external_inputs:
-            inputs |= self.external.evaluate_dependencies(call)
+            inputs |= self.external.evaluate_dependencies(call)  # `complete` will set the key
         else:
             self._set_key(call)
         return call
@@ -137,7 +140,7 @@ class DefaultKeys:
 
         ``definitions`` holds the classes and functions in the arguments.
         """
-        reaches = list(call.reaches)
+        reaches = call.reaches  # the code and variables in the key; the function's come first
         digests: dict[Symbol, bytes] = {}
 
         # An argument may select an item of a variable, as in ``rates[country]``.
@@ -146,7 +149,9 @@ class DefaultKeys:
             digests.update(selected_digests)
 
         if definitions:
-            digests.update(self.code.hash_definitions(definitions, reaches, checked={}))
+            # An argument may be a function, or an instance of one of the user's classes.
+            reaches, code_digests = self.code.hash_definitions(definitions, reaches, batch_cache={})
+            digests.update(code_digests)
 
         # An argument may be a query that names a global, as in "select * from sales".
         function_reach = reaches[0]
@@ -226,11 +231,13 @@ class DefaultKeys:
         """Time the check of each input of a call, and return a description of the slowest."""
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
 
+        # A variable costs the time of the checks that detect its changes.
         for reach in call.reaches:
             for symbol, guard_range in reach.guard_ranges.items():
-                variable_guards = reach.guards.subset(guard_range)
-                seconds_by_input[f"the {symbol}"] = _cpu_time_of(variable_guards.all_pass)
+                variable_checks = reach.guards.subset(guard_range)
+                seconds_by_input[f"the {symbol}"] = _cpu_time_of(variable_checks.all_pass)
 
+        # An argument costs the time of hashing it.
         for argument in call.arguments:
             description = self.arguments.new_description()
             hash_argument = partial(self.arguments.fingerprint, argument, description)
@@ -255,7 +262,7 @@ class DefaultKeys:
         """
         argument = Argument(parameter, parameter, item)
         fingerprint = self.arguments.fingerprint(argument, self.arguments.new_description())
-        return self.arguments.key_prefix([shared_group, fingerprint.core_digest])
+        return self.arguments.key_prefix([shared_group, fingerprint.digest_without_caches])
 
     def complete_items(
         self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
@@ -287,17 +294,18 @@ class DefaultKeys:
             description = shared_description if is_primitive else hasher.new_description()
             argument = Argument(name, name, item)
             fingerprint = hasher.fingerprint(argument, description)
-            if fingerprint.refusal:
-                raise hasher.no_key_error(argument, fingerprint.refusal)
+            if fingerprint.hashing_error:
+                raise hasher.no_key_error(argument, fingerprint.hashing_error)
 
-            call.group = hasher.key_prefix([shared.group, fingerprint.core_digest])
+            # The item's key is the shared key, with a prefix that also depends on the item.
+            call.group = hasher.key_prefix([shared.group, fingerprint.digest_without_caches])
             call.version = shared.version
             call.key = call.group + key_suffix
             call.arguments = (argument, *other_arguments)
             call.reaches = shared.reaches
             call.inputs = {item_symbol: fingerprint.digest}
             if type(item) not in PRIMITIVES:
-                call.hashed = [[(argument, fingerprint)]]
+                call.hashed = [[(argument, fingerprint)]]  # to check later that it is unchanged
 
             if description.definitions or description.paths or description.has_tensors:
                 call.is_watched = shared.is_watched
@@ -318,11 +326,12 @@ class DefaultKeys:
         """
         shared_key_suffix = str(call.key).removeprefix(call.group)
         shared_reach_count = len(call.reaches)
-        all_reaches = list(call.reaches)
-        inputs = dict(call.inputs)
-        inputs |= self.code.hash_definitions(description.definitions, all_reaches, checked_code)
+        all_reaches, code_digests = self.code.hash_definitions(
+            description.definitions, call.reaches, checked_code
+        )
+        inputs = {**call.inputs, **code_digests}
 
-        # For now, give the call only the item's own code, so that shared files are not read again.
+        # Derive a key from the item's own code and files only, to avoid reading shared files again.
         call.reaches = all_reaches[shared_reach_count:]
         call.paths = description.paths
         call.has_tensors = description.has_tensors
@@ -331,6 +340,7 @@ class DefaultKeys:
         call.inputs = inputs | self.external.evaluate_dependencies(call)
         own_key = self.complete(call).key
 
+        # Combine that key with the part that all items share.
         call.key = _format_key(call, digest_of([shared_key_suffix, own_key]))
         call.reaches = all_reaches
 
@@ -339,7 +349,8 @@ class DefaultKeys:
     def imports_id(self, calls: Sequence[Call]) -> str:
         """Return the id under which to record the modules that a run with these inputs imports.
 
-        The id stays the same when those modules are edited.
+        The id is a hash of the function's version and inputs. It leaves out the source files of
+        those modules, so that it stays the same when they are edited.
 
         Args:
             calls: A single call, or the items of a batch.
@@ -371,9 +382,10 @@ class DefaultKeys:
             if not allowed:
                 return call
 
-            remaining.remove(allowed[0])
+            next_module = allowed[0]
+            remaining.remove(next_module)
             with suppress(Exception):  # the function will get the same error when it runs
-                import_module(allowed[0])
+                import_module(next_module)
             call = self.call(call.args, call.kwargs)
 
     def rederive_after_imports(

@@ -106,7 +106,7 @@ class ExternalInputs:
 
         labels = Labels()
         for option in _depends_on_options(call):
-            for symbol, version in option.validators():
+            for symbol, version in option.validators():  # such as the ETag of each URL
                 inputs[_make_unique(symbol, labels)] = digest_of(version)
 
         file_digests: dict[str, bytes] = {}
@@ -130,6 +130,7 @@ class ExternalInputs:
         That does not work if the run is not watched, or if a library's object holds the path.
         """
         paths = {}
+        # A `DataPath` is a path that was found in a library's object, such as a data set.
         for reach in call.reaches:
             for path in reach.files.paths:
                 paths[path] = type(path) is DataPath
@@ -174,18 +175,26 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
 
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
-    """Return whether a file or directory that differs after a run was written by the function."""
+    """Return whether a file or directory that differs after a run was written by the function.
+
+    ``before`` and ``after`` list the call's files around the run. ``watch`` has the paths that the
+    run was seen to read and write.
+    """
     real_path = os_path.realpath(path)
     if real_path in watch.written:
-        return path in after.files  # deleting an input is not output
+        # The file must still exist, because deleting an input is not output.
+        return path in after.files
     if path in before.files or real_path in watch.read:
-        return False
+        return False  # it is an input, which something else has changed
 
-    # The file is new. Native code writes unobserved, so assume that the function has created it if
-    # it was given that path. In an existing directory, it may be an input that has just arrived.
-    is_at_given_path = any(f"{path}/".startswith(f"{absent}/") for absent in before.absent)
-    is_directory_for_output = after.files[path] == files.DIRECTORY and bool(watch.written)
-    return is_at_given_path or is_directory_for_output
+    # The path is new, but we did not see it being written. Native code writes unobserved, so assume
+    # that the function has created it if the call was given this path, or a parent that was absent.
+    if any(f"{path}/".startswith(f"{absent}/") for absent in before.absent):
+        return True
+
+    # A new directory was probably made for the files that the run has written. A new file in an
+    # existing directory may be an input that has just arrived.
+    return after.files[path] == files.DIRECTORY and bool(watch.written)
 
 
 def _depends_on_options(call: Call) -> list[DependsOn]:

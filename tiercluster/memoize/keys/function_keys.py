@@ -253,7 +253,7 @@ def _check_options(key: object, version: object, watch: object, tracking: Tracki
     if type(watch) is not bool:
         raise TypeError(f"watch must be True or False, not {watch!r}; name files in depends_on=")
 
-    has_tracking_options = any(tracking)
+    has_tracking_options = any(tracking)  # each field is empty unless its option was given
     if key is not None and has_tracking_options:
         raise ValueError(
             "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "

@@ -37,7 +37,8 @@ def check_memos(
 ) -> Iterator[Caveat]:
     """Yield a warning for each in-memory cache that was filled before one of its inputs changed.
 
-    Call this before a run, and again afterwards with the inputs that the run has revealed.
+    An example is a helper under `functools.cache` that has read a file, which was then edited. Call
+    this before a run, and again afterwards with the inputs that the run has revealed.
 
     Args:
         settings: The cached function's options.
@@ -47,22 +48,33 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        first_digests = _inputs_by_memo.get(memo)
-        is_helper = type(memo) is LRU_CACHE_WRAPPER
-        is_filled = memo.cache_info().currsize > 0 if is_helper else first_digests is not None
-        was_filled_unobserved = is_filled and first_digests is None
-        if first_digests is None or not is_filled:
-            first_digests = _inputs_by_memo[memo] = Recent(MAX_FILES)
+        was_filled_unobserved = _inputs_by_memo.get(memo) is None and _is_filled_helper(memo)
+        first_digests = _input_digests_of(memo)
 
-        # What the run has just read did not come from the memo.
+        # What the run has just read did not come from the memo, so it cannot be outdated.
         for name, digest in seen.items():
             first_digests.put(name, digest)
 
         inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
-        if _record_and_compare(first_digests, inputs):
+        has_changed_input = _record_and_compare(first_digests, inputs)
+        if has_changed_input:
             yield _stale_memo_warning(memo, since="a change of the code or its inputs")
         elif was_filled_unobserved:
             yield _stale_memo_warning(memo, since="its first call")
+
+
+def _is_filled_helper(memo: Any) -> bool:
+    """Return whether a memo is a function under `functools.cache` that holds any results."""
+    return type(memo) is LRU_CACHE_WRAPPER and memo.cache_info().currsize > 0
+
+
+def _input_digests_of(memo: Any) -> Recent[Hashable, bytes]:
+    """Return the record of a memo's inputs, starting a new one if the memo is new or cleared."""
+    digests = _inputs_by_memo.get(memo)
+    is_empty_helper = type(memo) is LRU_CACHE_WRAPPER and not _is_filled_helper(memo)
+    if digests is None or is_empty_helper:
+        digests = _inputs_by_memo[memo] = Recent(MAX_FILES)
+    return digests
 
 
 def note_empty_memos(memos: Iterable[Any]) -> None:
@@ -98,7 +110,7 @@ def _possible_inputs(
         # Any change of the cached function's code may then be a change of the helper.
         yield settings.prefix, call.reaches[0].digest
     else:
-        # Cached functions with other options have other hashes for the same helper.
+        # The helper's hash depends on these options, so compare it only under the same options.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
         yield options, code_digest
 

@@ -1,4 +1,4 @@
-"""Signs and checks *traces*, the lists of files and variables that cached results depend on.
+"""Signs and checks *traces*, the stored lists of the files and variables that results depend on.
 
 A trace tells the reader what to look at, and its writer can see whether the call then hits. So a
 trace is followed freely only if one of the reader's secrets has signed it. Any other may ask only
@@ -88,24 +88,25 @@ class Trust:
         return signed_trace(self._signing_keys[0], encode_key(call.key), data)
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether a cached result is still valid, given its signed trace in ``data``.
+        """Return whether a cached result is still valid, given the list of its inputs in ``data``.
 
         If so, repeat the warnings from its computation, and report its inputs to the cached
         functions that are running around this call.
         """
-        scheme = self._keys.scheme
-        trace = unpack_trace(data[:-SIGNATURE_BYTES])
+        key_deriver = self._keys.scheme
+        trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_check_inputs` verifies the signature
         if trace is None:
-            return False
+            return False  # the data is malformed
 
         if trace.inputs:
             are_unchanged = yield from self._check_inputs(encoded_key, data, trace)
             if not are_unchanged:
-                # A call can have several stored results (variants), for different states of its
-                # inputs. From now on, lookups should try the others too.
-                scheme.searches_all_variants = scheme.has_variants
+                # The same call may have further results, computed from other states of its inputs.
+                # Now that inputs are known to vary, have later lookups try those results too.
+                if key_deriver.has_variants:
+                    key_deriver.searches_all_variants = True
                 return False
-            scheme.input_checker.report_to_callers(trace.inputs)
+            key_deriver.input_checker.report_to_callers(trace.inputs)
 
         self._repeat_warnings(trace)
         if trace.advisories:  # library versions and secrets, whose change causes only a warning
@@ -126,9 +127,10 @@ class Trust:
 
         last_comparison = self._comparisons.get(recorded)
         if last_comparison is not None and last_comparison.is_valid:
-            return
+            return  # any warnings have been given already
 
-        # Secrets may come from the call's arguments, so their comparison lasts only for this call.
+        # Library versions need to be compared only once. Secrets may come from the arguments, so
+        # their comparison is tied to this call, and is repeated for the next one.
         has_secrets = any(advisory.kind is Kind.SECRET for advisory in recorded)
         call = self._find_call(encoded_key) if has_secrets else None
         changed = advisories.find_changed(recorded, call)
@@ -171,8 +173,13 @@ class Trust:
         return list(dict.fromkeys(descriptions))
 
     def _check_inputs(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
-        """Return whether all inputs in a trace may be checked, and turn out to be unchanged."""
-        # A shortcut for the usual trace of a pickle, which lists only library versions.
+        """Return whether the inputs that a cached result lists are verifiably unchanged.
+
+        The answer is also False if an untrusted writer has listed inputs that are unsafe to check.
+        ``data`` is the signed form of ``trace``.
+        """
+        # Most results list only the library versions that their pickle needs. If an earlier result
+        # had the same list, it is already known to be safe to check.
         if trace.inputs == self._verified_versions:
             return not self._keys.scheme.input_checker.find_changed(trace.inputs)
 
@@ -180,44 +187,53 @@ class Trust:
         if call is None:
             return False
 
-        find_objections = partial(self.find_objections, call, data, trace)
+        find_problems = partial(self.find_objections, call, data, trace)
         if any(recorded.kind in ON_DISK for recorded in trace.inputs):
-            objections = yield FileWork(find_objections)  # so that it does not block an event loop
+            # Hand the file reads to the caller, so that they do not block an event loop.
+            changed_or_unsafe_inputs = yield FileWork(find_problems)
         else:
-            objections = find_objections()
-        if objections:
+            changed_or_unsafe_inputs = find_problems()
+        if changed_or_unsafe_inputs:
             return False
 
+        # An input of the kind PICKLED is the version of a library that the pickle needs.
         lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
         if lists_only_versions:
             self._verified_versions = trace.inputs
         return True
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
-        """Return the first input that an unsigned trace may not make us check, or None.
+        """Return the first input that is unsafe to check for an untrusted writer, or None.
 
-        The writer of such a trace could otherwise use it to probe the reader's files.
+        Only what our own call refers to is safe. The writer could otherwise list any file, and
+        learn about it from whether we have a hit.
         """
         sensitive = [recorded for recorded in inputs if not _is_harmless(recorded)]
         if not sensitive:
             return None
 
-        # Directory listings go first, because they permit the files in them.
+        # Move directory listings to the front, because allowing one also allows the files in it.
         sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
-        scheme = self._keys.scheme
-        if not isinstance(scheme, DefaultKeys):
+
+        key_deriver = self._keys.scheme
+        if not isinstance(key_deriver, DefaultKeys):
             return sensitive[0]  # with a custom key, we do not know what the call refers to
 
-        allowlist = InputAllowlist(scheme, call, sensitive)
-        return next((recorded for recorded in sensitive if not allowlist.allows(recorded)), None)
+        allowlist = InputAllowlist(key_deriver, call, sensitive)
+        for recorded in sensitive:
+            if not allowlist.allows(recorded):
+                return recorded
+        return None
 
     def _find_call(self, encoded_key: bytes) -> Call | None:
         """Return the call in progress that has this key, if any."""
-        scheme = self._keys.scheme
-        if not isinstance(scheme, DefaultKeys):  # with a custom key, only the key itself matters
+        key_deriver = self._keys.scheme
+        if not isinstance(key_deriver, DefaultKeys):
+            # With a custom key, only the key itself matters, so a call without arguments will do.
             key = encoded_key.removeprefix(self._api.space.prefix)
             return Call(args=(), kwargs={}, key=key)
 
+        # Ignore the key's last digit, which only numbers the results of one call.
         wanted_key = without_variant(encoded_key)
         known_call = self._calls_by_key.get(wanted_key)
         if known_call is not None:
@@ -225,7 +241,7 @@ class Trust:
 
         # Index all calls in progress at once, since the other items of a batch will be next.
         calls_by_key = {}
-        for weak_reference in scheme.calls.copy():
+        for weak_reference in key_deriver.calls.copy():
             call = weak_reference()
             if call is not None and call.key:
                 calls_by_key[without_variant(self._api.space.encode_key(call.key))] = call

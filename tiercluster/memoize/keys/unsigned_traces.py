@@ -137,6 +137,7 @@ class InputAllowlist:
         if not listed:
             return set()
 
+        # Compare in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
         mentioned = set(self._names.possible_variables())
         mentioned.update(text.upper() for text in self._names.possible_names())
         mentioned.update(name.upper() for name in self._input_checker.read_settings())
@@ -162,7 +163,7 @@ class InputAllowlist:
         if not environment.selects_service(name):
             return False
         if name not in os.environ:
-            return True
+            return True  # there is no value that a hit could reveal
 
         library = name.partition("_")[0].lower()
         return bool(library) and any(
@@ -177,10 +178,7 @@ class InputAllowlist:
         if path is None:
             return False
 
-        is_public_table = path.startswith(_TIME_ZONE_DIRECTORIES) or _MEDIA_TYPES_FILE.fullmatch(
-            path
-        )
-        if is_public_table or self._is_named_by_call(recorded, path):
+        if _is_public_system_file(path) or self._is_named_by_call(recorded, path):
             return True
         if path in self._companion_files or path in self._files_in_allowed_listings:
             return True
@@ -215,23 +213,30 @@ class InputAllowlist:
         if path is None or _contains_user_home(path) or not self._is_named_by_call(recorded, path):
             return False
 
-        # ``rglob("*.csv")`` is recorded as "**/*.csv", although the call contains only "*.csv".
         pattern = os.fsdecode(recorded.pattern)
-        may_recurse = "rglob" in self._names.identifiers or "**" in self._known_segments
-        if may_recurse or self._names.directory_above(path):
-            written_pattern = pattern.removeprefix("**/")
-        else:
-            written_pattern = pattern
-
-        if written_pattern not in self._glob_patterns and pattern not in self._glob_patterns:
-            return False
-        if "**" in pattern and not files.is_searchable(path):
+        pattern_in_code = self._pattern_as_in_code(pattern, path)
+        if pattern_in_code not in self._glob_patterns and pattern not in self._glob_patterns:
             return False
 
-        is_in_call = any(text.endswith(written_pattern) for text in self._call_strings)
-        if is_in_call and written_pattern != "*":
+        is_recursive = "**" in pattern
+        if is_recursive and not files.is_searchable(path):
+            return False
+
+        # A bare "*" would allow every file in the directory, so it allows none.
+        is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
+        if is_spelled_out and pattern_in_code != "*":
             self._files_in_allowed_listings.update(Listing(path, pattern).paths())
         return True
+
+    def _pattern_as_in_code(self, recorded_pattern: str, directory: str) -> str:
+        """Return a glob pattern as the call's own code would spell it.
+
+        For example, ``rglob("*.csv")`` is recorded as "**/*.csv", but the code has only "*.csv".
+        """
+        may_recurse = "rglob" in self._names.identifiers or "**" in self._known_segments
+        if may_recurse or self._names.directory_above(directory):
+            return recorded_pattern.removeprefix("**/")
+        return recorded_pattern
 
     def _safe_absolute_path(self, recorded: Input) -> str | None:
         """Return the absolute path of an input, or None if the path must never be checked."""
@@ -258,8 +263,9 @@ class InputAllowlist:
         directory = self._names.directory_above(path)
         if not directory:
             return False
-        below_directory = path[len(directory) - 1 :]
-        return "/." not in below_directory
+        below_directory = path[len(directory) - 1 :]  # this keeps the directory's final slash
+        is_hidden = "/." in below_directory
+        return not is_hidden
 
     def _has_only_known_segments(self, name: str) -> bool:
         """Return whether each segment of a path occurs in the call or the working directory."""
@@ -287,6 +293,11 @@ class InputAllowlist:
                 if path is not None:
                     companions.update(files.companion_files(path))
         return companions
+
+
+def _is_public_system_file(path: str) -> bool:
+    """Return whether a file is a table of time zones or media types, which reveals nothing."""
+    return path.startswith(_TIME_ZONE_DIRECTORIES) or bool(_MEDIA_TYPES_FILE.fullmatch(path))
 
 
 def _contains_user_home(directory: str) -> bool:

@@ -19,7 +19,12 @@ from typing import Any, Final
 
 from tiercluster.common.credentials import PREFIX
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.hashing.secrets import CURSOR, LOGIN_COOKIE, NOT_THE_SECRET, is_secret
+from tiercluster.memoize.hashing.secrets import (
+    LOGIN_COOKIE,
+    NOT_THE_SECRET,
+    PAGE_TOKEN_NAME,
+    is_secret,
+)
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes
 
@@ -48,11 +53,11 @@ _PASSWORD_NAMES = (
 _HEADER_NAMES = ("authorization", "auth", "auth_header")
 _KEY_NAMES = (*_PASSWORD_NAMES, *_HEADER_NAMES, "token", "secret", "hmac_key", "subscription_key")
 _URL_NAMES = ("url", "uri", "dsn", "connection_string")
-_ALL_NAMES = (*_KEY_NAMES, *_URL_NAMES, "cookie", "body")
+_CREDENTIAL_NAME_SUFFIXES = (*_KEY_NAMES, *_URL_NAMES, "cookie", "body")
 # The last letters of all those names, which rule out most texts at little cost.
 _NAME_ENDINGS = frozenset(
     ending
-    for name in _ALL_NAMES
+    for name in _CREDENTIAL_NAME_SUFFIXES
     for text in (name[-3:], name[-3:].upper(), name[-3:].title())
     for ending in (text, text.encode())
 )
@@ -135,15 +140,20 @@ def _find_named_credential(dump: Dump) -> str | None:
 
     suspicious_names = {}  # such as {b"X-Api-Key": "x_api_key"}
     for text in candidates:
-        name = _as_text(text).lower().replace("-", "_")
-        is_page_token = CURSOR().search(name)
-        if name.isidentifier() and name.endswith(_ALL_NAMES) and not is_page_token:
+        name = _as_text(text).lower().replace("-", "_")  # the text may be str or bytes
+        if _is_credential_name(name):
             suspicious_names[text] = name
     if not suspicious_names:
         return None
 
     key = _find_credential_in_containers(dump.objects, suspicious_names)
     return key or _find_credential_attribute(dump.objects, suspicious_names)
+
+
+def _is_credential_name(name: str) -> bool:
+    """Return whether a snake-case name is like "api_key", but not like "next_page_token"."""
+    is_page_token = PAGE_TOKEN_NAME().search(name)
+    return name.isidentifier() and name.endswith(_CREDENTIAL_NAME_SUFFIXES) and not is_page_token
 
 
 def _find_credential_in_containers(
@@ -167,7 +177,8 @@ def _find_credential_in_containers(
         elif _looks_like_credential(name, _as_text(value)):
             return _as_text(key)
 
-    # If it has many different values, it is a column of data, such as the output of a tokenizer.
+    # A key such as "token" with many different values is a column of data, like a tokenizer's
+    # output. Only a few random-looking values suggest a credential.
     for token_key, values in token_values.items():
         if len(values) <= MAX_TOKENS and any(_is_random_token(value) for value in values):
             return token_key
@@ -229,7 +240,8 @@ def _find_credential_attribute(
             if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
                 credential_ids[name].add(id(value))
 
-    # A class may leave its credential out of the pickle. Otherwise it is in a pickled state dict.
+    # A class may leave its credential out of the pickle. So report it only if the very same object
+    # is also in one of the dicts that were pickled.
     for name, value in _find_entries(objects, set(credential_ids)):
         if id(value) in credential_ids[name]:
             return str(name)

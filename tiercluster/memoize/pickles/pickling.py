@@ -102,19 +102,19 @@ class _PossibleLoss(NamedTuple):
     attribute_names: Sequence[str]
 
 
-def dump(value: Any, *, is_guarded: bool) -> Dump:
+def dump(value: Any, *, check_for_losses: bool) -> Dump:
     """Pickle a value. Exceptions from the value's own classes propagate.
 
     Args:
         value: The result to pickle.
-        is_guarded: Whether to check for losses. Otherwise each class decides what is kept.
+        check_for_losses: Whether to check for losses. Otherwise each class decides what is kept.
 
     Raises:
         WouldBeLost: The check has found that the value would not come back the same.
     """
     file = PickleFile()
     buffers: list[list[Buffer]] = []
-    pickler = _GuardedPickler(file, buffers) if is_guarded else _Pickler(file, buffers)
+    pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
     file.watch(pickler)
     pickler.dump(value)
     # A second pickle tells `load` what to verify. It consists mostly of references into the first.
@@ -149,7 +149,8 @@ def _verify_by_loading(
     stream: bytes, arrays: Sequence[Buffer], possible_losses: Sequence[_PossibleLoss]
 ) -> None:
     """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out."""
-    require_memory(2 * len(stream) + sum(map(len, arrays)))
+    # Loading needs room for a copy of the stream and for the objects in it, and for each array.
+    require_memory(2 * len(stream) + sum(len(array) for array in arrays))
 
     buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
@@ -255,7 +256,7 @@ class _Pickler(pickle.Pickler):
         """Check the pickled value as a whole, given all objects in it. A hook for subclasses."""
 
 
-class _GuardedPickler(_Pickler):
+class _LossCheckingPickler(_Pickler):
     """A pickler that raises `WouldBeLost` for a value that would not come back the same."""
 
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
@@ -336,7 +337,8 @@ class _GuardedPickler(_Pickler):
         user_containers = [[value], *user_states]
 
         ids_only_in_libraries = _ids_not_within(user_containers, self._anonymous_object_ids)
-        if ids_only_in_libraries != self._anonymous_object_ids:
+        is_any_in_user_data = ids_only_in_libraries != self._anonymous_object_ids
+        if is_any_in_user_data:
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
     def _reduce_with_overrides(self, item: Any) -> Any:
@@ -363,9 +365,10 @@ class _GuardedPickler(_Pickler):
         self._record_possible_loss(item, attrs, omitted)
 
     def _audit_library_reduction(self, item: Any, reduction: _Reduction) -> _Reduction:
-        """Record the attributes that the user has added to an object and that its library omits.
+        """Record the attributes that the user has added to an object, but that its pickle omits.
 
-        Return the reduction to use.
+        ``reduction`` is the tuple from the library's ``__reduce__``, whose third item is the
+        object's state. Return the tuple to use in its place.
         """
         kind: Any = type(item)
         attrs = attributes(item)
@@ -439,7 +442,8 @@ def _bypass_subclass_constructor(kind: Any, reduction: _Reduction) -> _Reduction
     if reducing_class is None or not is_standard(reducing_class):
         return reduction
 
-    # Take the more specific of the two. For example, OSError inherits from BaseException.
+    # Use the class that defines ``__reduce__`` or the nearest built-in base, whichever is more
+    # specific. For example, ValueError inherits that method from BaseException.
     native = native_base(kind)
     base: Any = reducing_class if issubclass(reducing_class, native) else native
     has_same_constructor = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
@@ -621,9 +625,11 @@ def _reduce_class(kind: type) -> Any:
 
     if module_of(kind) != SCRIPT:
         if not is_user_code(kind):
-            return NotImplemented
+            return NotImplemented  # pickle finds a library's class by itself
         if not _field_names(kind) and class_named(full_name(kind)) is None:
-            return NotImplemented
+            return NotImplemented  # we cannot find it either, and it has no fields to check
+
+    # Loading will call `_class`, which looks the class up and compares its fields.
     return _class, (name_of(kind), _field_names(kind))
 
 

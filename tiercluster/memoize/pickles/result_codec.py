@@ -110,9 +110,9 @@ def api_for_results(api: Api, caveats: Caveats) -> Api:
 
     secret = api.options.secret
     if api.values.name == "cbor":
-        return api.with_codec(ResultCodec(secret, caveats, is_guarded=True))
+        return api.with_codec(ResultCodec(secret, caveats, check_for_losses=True))
     if api.values.name == "pickle" and secret is not None:
-        return api.with_codec(ResultCodec(secret, caveats, is_guarded=False))
+        return api.with_codec(ResultCodec(secret, caveats, check_for_losses=False))
     return api
 
 
@@ -122,15 +122,15 @@ class ResultCodec(ValueCodec):
     Args:
         secret: Signs and verifies pickles. With None, no pickle is written or loaded.
         caveats: Gets a warning for a result that cannot be stored.
-        is_guarded: Pickle only what the safe codec cannot store, and refuse what would be lost.
+        check_for_losses: Pickle only what the safe codec cannot store, and refuse any loss.
             Otherwise pickle everything, as its classes choose.
     """
 
-    def __init__(self, secret: Secret | None, caveats: Caveats, *, is_guarded: bool) -> None:
+    def __init__(self, secret: Secret | None, caveats: Caveats, *, check_for_losses: bool) -> None:
         super().__init__("cbor")
         self._secret = secret
         self._caveats = caveats
-        self._is_guarded = is_guarded
+        self._checks_for_losses = check_for_losses
         self._failures = Recent[bytes, str | None](MAX_FAILURES)
 
     def draft(self, value: Any, encoded_key: bytes) -> Draft:
@@ -140,7 +140,7 @@ class ResultCodec(ValueCodec):
         """
         self.take_failure(encoded_key)  # a failure to read the previous result no longer matters
         try:
-            if self._is_guarded:
+            if self._checks_for_losses:
                 return self._draft_cbor_or_pickle(value, encoded_key)
             return self._draft_pickle(value, encoded_key)
         except SerializationError as error:
@@ -152,7 +152,7 @@ class ResultCodec(ValueCodec):
     def _draft_cbor_or_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
         can_pickle = self._secret is not None
-        late_imports = _LateImports()
+        late_imports = _LateImports()  # this has to be created before encoding
         try:
             data, flags = self.encode(value)
         except CannotWrite as error:
@@ -174,7 +174,7 @@ class ResultCodec(ValueCodec):
         """Pickle a result. Raise CannotWrite if that would lose data or expose a credential."""
         secret = self._require_secret()
         try:
-            dump = pickling.dump(value, is_guarded=self._is_guarded)
+            dump = pickling.dump(value, check_for_losses=self._checks_for_losses)
             inputs = (*_version_inputs(dump), *_output_file_inputs(dump))
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error

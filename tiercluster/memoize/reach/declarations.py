@@ -86,9 +86,9 @@ class _Declaration(UnguardedDescription):
         self._classes.add(type(value))
         return super()._describe_by_type(value, levels)
 
-    def _note_group(self, group: list[Any]) -> None:
+    def _visit_group(self, group: list[Any]) -> None:
         self._classes.add(type(group[0]))
 
-    def _note_references(self, texts: Sequence[str]) -> None:
-        super()._note_references(texts)
+    def _visit_references(self, texts: Sequence[str]) -> None:
+        super()._visit_references(texts)
         self._environment_variables.update(name for text in texts for name, _ in variables_in(text))

@@ -80,8 +80,8 @@ class VariableDescription(Description):
 
     Attributes:
         omission_reason: Why a part of the value is not in its hash; None if all parts are.
-        guards: While these pass, the hash stays the same, unless the value ``is_volatile``.
-        is_volatile: Whether the value can change without failing a guard, as an array can.
+        guards: While these pass, the hash stays the same, unless ``needs_rehashing`` is set.
+        needs_rehashing: Whether the value can change without failing a guard, as an array can.
         has_constant: Whether the value contains something that was declared with `constant`.
     """
 
@@ -110,23 +110,33 @@ class VariableDescription(Description):
     def _reset(self) -> None:
         self.omission_reason: str | None = None
         self.guards = Guards()
-        self.is_volatile = False
+        self.needs_rehashing = False
 
     def fingerprint(self, value: Any) -> Fingerprint:
-        """Return the hashes of a value, leaving out what cannot be hashed unless this is strict."""
+        """Return the hashes of a value.
+
+        Parts that cannot be hashed are left out, except in strict mode, which raises TypeError.
+        """
         try:
             fingerprint = super().fingerprint(self._mask_credential(value))
-        except TypeError as error:  # the value is too large, so no single part can be left out
+        except TypeError as error:
+            # Hashing has failed for the value as a whole, so only its class can stand for it.
             self._reset()
             if not self._tolerate_error(error):
                 raise
             return self._fingerprint_class_only(value)
 
-        if fingerprint.refusal and not self._tolerate_error(TypeError(fingerprint.refusal)):
-            raise TypeError(fingerprint.refusal)
-        if fingerprint.entries:  # guards do not cover the contents of internal caches
-            self.is_volatile = True
-        return fingerprint._replace(refusal="")
+        # A part of the value, such as an entry of a cache, may have been unhashable.
+        reason = fingerprint.hashing_error
+        if reason and not self._tolerate_error(TypeError(reason)):
+            raise TypeError(reason)
+
+        has_internal_caches = bool(fingerprint.entries)
+        if has_internal_caches:
+            self.needs_rehashing = (
+                True  # the quick checks do not cover the contents of those caches
+            )
+        return fingerprint._replace(hashing_error="")
 
     def _fingerprint_class_only(self, value: Any) -> Fingerprint:
         self.definitions.clear()
@@ -219,7 +229,7 @@ class VariableDescription(Description):
                 if prefix.encode(errors="surrogatepass") in serialized_rows:
                     return False
 
-        self._guard_builtin_containers(containers)
+        self._watch_builtin_containers(containers)
         return True
 
     def _checkout_prefixes(self) -> tuple[str, ...]:
@@ -251,40 +261,61 @@ class VariableDescription(Description):
     # --- objects --------------------------------------------------------------------------------
 
     def _describe_object(self, value: Any, levels: int) -> Any:
-        """Describe an object, and mark the value as volatile if guards cannot watch the object."""
+        """Describe an object for hashing, and arrange for later changes of it to be noticed."""
         kind: Any = type(value)
-        is_cache_client = issubclass(kind, StandsFor) and not self._is_strict
-        is_outside_handle = self._context.possible_handle is None
-        if is_cache_client or (is_outside_handle and _cannot_affect_result(value)):
-            return ["inert", self.describe_any_class(kind) if is_user_code(kind) else False]
+        if self._is_irrelevant_to_result(value):
+            class_description = self.describe_any_class(kind) if is_user_code(kind) else False
+            return ["inert", class_description]
 
         singleton_name = "os.environ" if value is os.environ else self._singleton_name(value)
         if singleton_name:
             return ["imported", singleton_name]
 
-        is_immutable = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
-        is_watched = is_immutable or self.is_volatile or self._guard_attributes(value)
+        can_detect_changes = self._try_to_watch_object(value)
         description = super()._describe_object(value, levels)
 
+        # An object that is only referred to by a number gets described, and watched, later.
         is_described_later = description[0] == "number"
-        if not is_described_later and (not is_watched or is_proxy(kind)):
-            self._note_unguarded()
+        if not is_described_later and (not can_detect_changes or is_proxy(kind)):
+            self._handle_unwatchable_part()
         return description
 
+    def _is_irrelevant_to_result(self, value: Any) -> bool:
+        """Return whether an object is a cache client, a logger, a lock or the like."""
+        is_cache_client = issubclass(type(value), StandsFor)
+        if is_cache_client and not self._is_strict:
+            return True
+
+        # A lock inside another object may show that this object is a connection, so it matters.
+        is_inside_possible_handle = self._context.possible_handle is not None
+        return not is_inside_possible_handle and _cannot_affect_result(value)
+
+    def _try_to_watch_object(self, value: Any) -> bool:
+        """Add checks for changes of an object if it needs any. Return False if none would work."""
+        kind: Any = type(value)
+        is_immutable = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
+        if is_immutable or self.needs_rehashing:
+            return True
+        return self._watch_attributes(value)
+
     def _describe_table(self, name: str, value: Any, levels: int) -> Any:
-        """Describe an array or table. Only a large, read-only one is not rehashed at each call."""
-        if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_read_only(value):
+        """Describe an array or a table, whose class is called ``name``, for hashing.
+
+        Such data can change in place, so it is hashed again at each call. Data that is both large
+        and read-only is exempt.
+        """
+        is_large_array = name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES
+        is_large_arrow_data = name.startswith("pyarrow.") and value.nbytes >= MIN_TRUSTED_BYTES
+
+        if is_large_array and _is_read_only(value):
             layout = (value.shape, value.dtype)
 
             def is_unchanged() -> bool:
                 return _is_read_only(value) and (value.shape, value.dtype) == layout
 
             self.guards.expect(is_unchanged, value=True)
-        else:
-            # Arrow data is immutable.
-            is_large_arrow_data = name.startswith("pyarrow.") and value.nbytes >= MIN_TRUSTED_BYTES
-            if not is_large_arrow_data:
-                self.is_volatile = True
+        elif not is_large_arrow_data:  # Arrow data is always read-only
+            self.needs_rehashing = True
         return super()._describe_table(name, value, levels)
 
     def _sentinel_state(self, value: Any) -> State:
@@ -305,15 +336,15 @@ class VariableDescription(Description):
     # --- guards ---------------------------------------------------------------------------------
 
     def _describe_by_type(self, value: Any, levels: int) -> Any:
-        if type(value) in CONTAINERS and not self.is_volatile:
-            self._guard_container(value)
+        if type(value) in CONTAINERS and not self.needs_rehashing:
+            self._watch_container(value)
         return super()._describe_by_type(value, levels)
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self.has_constant = True
         self.guards.expect(partial(CONSTANTS.get, id(value)), constant)
         if constant.variables:  # it refers to environment variables
-            self.is_volatile = True
+            self.needs_rehashing = True
         return super()._describe_constant(value, constant)
 
     def _read_client_settings(self, client: Any) -> Settings:
@@ -325,38 +356,46 @@ class VariableDescription(Description):
         self._check_size()
         state = super()._read_state(value)
         if not state.is_direct:
-            self._note_unguarded()
+            self._handle_unwatchable_part()
         return state
 
     def _defer_cache(self, name: str, role: Role, value: Any) -> None:
         if type(value) in CONTAINERS:
-            self._guard_container(value)
+            self._watch_container(value)
         super()._defer_cache(name, role, value)
 
-    def _note_group(self, group: list[Any]) -> None:
-        """Watch many values of one class for changes, or else mark the variable as volatile."""
-        if self.is_volatile:
-            return  # it is hashed at each call anyway
+    def _visit_group(self, group: list[Any]) -> None:
+        """Arrange for later changes of many values of one class to be noticed.
+
+        Containers and records get quick checks. Where those cannot work, the whole variable is
+        hashed again at each call. Other values, such as numbers, cannot change.
+        """
+        if self.needs_rehashing:
+            return  # the variable is hashed at each call anyway
 
         kind: type = type(group[0])
         if kind in (list, set, dict):
-            self._guard_builtin_containers(group)
+            self._watch_builtin_containers(group)
         elif kind in CONTAINERS:
             for container in group:
-                self._guard_container(container)
+                self._watch_container(container)
         elif library_name(kind) == "numpy.ndarray":
-            self._note_volatile()
-        elif is_record(kind) and not all(map(self._guard_attributes, group)):
-            self._note_unguarded()
+            self._require_rehashing()
+        elif is_record(kind):
+            for record in group:
+                can_be_watched = self._watch_attributes(record)
+                if not can_be_watched:
+                    self._handle_unwatchable_part()
+                    break
 
-    def _guard_builtin_containers(self, containers: list[Any]) -> None:
+    def _watch_builtin_containers(self, containers: list[Any]) -> None:
         """Watch the items of many plain lists, sets and dicts at once."""
-        if not self.is_volatile:
+        if not self.needs_rehashing:
             # Hot path: a table can have millions of rows, so the loops run in C.
             dicts = filter(dict.__instancecheck__, containers)
             self.guards.watch_contents(*containers, *map(dict.values, dicts))
 
-    def _guard_container(self, container: Any) -> None:
+    def _watch_container(self, container: Any) -> None:
         self.guards.watch_contents(container)
         if isinstance(container, dict):
             self.guards.watch_contents(container.values())
@@ -365,7 +404,7 @@ class VariableDescription(Description):
         if isinstance(container, defaultdict):
             self.guards.watch_attribute(container, "default_factory")
 
-    def _guard_attributes(self, value: Any) -> bool:
+    def _watch_attributes(self, value: Any) -> bool:
         """Add checks that detect a change of an object's class or attributes.
 
         Return False if the object has state that such checks cannot see, in slots or native code.
@@ -378,16 +417,16 @@ class VariableDescription(Description):
         self.guards.expect(partial(type, value), kind)
         if kind.__dictoffset__:  # its instances have a `__dict__`
             attributes = self.guards.watch_attribute(value, "__dict__")
-            self._guard_container(attributes)
+            self._watch_container(attributes)
         return True
 
-    def _note_volatile(self) -> None:
-        self.is_volatile = True
+    def _require_rehashing(self) -> None:
+        self.needs_rehashing = True
 
-    def _note_unguarded(self) -> None:
+    def _handle_unwatchable_part(self) -> None:
         """Have the value hashed again at each call, unless this part is a decorator's option."""
         if self._context.holder is not Holder.WRAPPER:
-            self.is_volatile = True
+            self.needs_rehashing = True
 
 
 class UnguardedDescription(VariableDescription):
@@ -395,7 +434,7 @@ class UnguardedDescription(VariableDescription):
 
     def _reset(self) -> None:
         super()._reset()
-        self.is_volatile = True
+        self.needs_rehashing = True
 
 
 def _is_read_only(array: Any) -> bool:

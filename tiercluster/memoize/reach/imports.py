@@ -107,10 +107,10 @@ def split_at_loaded_module(qualified_name: str) -> tuple[Any, list[str]]:
 
 
 def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
-    """Yield the globals of the user's modules that the main script names, and so may have set.
+    """Yield the globals of the user's modules that the main script may have changed.
 
-    A module that is imported by a computed name may read them, as after ``config.RATE = 2``. Each
-    variable is yielded as the globals of its module, and its name.
+    For a script that contains ``config.RATE = 2``, this yields the globals of ``config`` and the
+    name "RATE". It errs on the safe side: any mention of the name in the script is enough.
     """
     script_globals = globals_in(sys.modules.get(SCRIPT))
     script_source = read_or_empty(file_of(script_globals) or "").decode(errors="replace")
@@ -123,12 +123,12 @@ def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
             continue
 
         namespace = globals_in(module)
+        script_imports_module = id(module) in ids_in_script
         for name in sorted(words_in_script.intersection(namespace)):
             value = namespace[name]
-            is_data = not (callable(value) or globals_in(value))
-            # The script has either ``import config`` or ``from config import RATES``.
-            is_imported_by_name = name in script_globals and script_globals[name] is value
-            if is_data and (id(module) in ids_in_script or is_imported_by_name):
+            is_code_or_module = callable(value) or bool(globals_in(value))
+            script_imports_name = name in script_globals and script_globals[name] is value
+            if not is_code_or_module and (script_imports_module or script_imports_name):
                 yield namespace, name
 
 
@@ -160,7 +160,8 @@ def may_affect_later_imports(function: FunctionType) -> bool:
     for statement in analysis.imports:
         bound_module = statement.module if statement.is_from else statement.module.partition(".")[0]
         namespace = globals_in(sys.modules.get(bound_module))
-        local_values[statement.variable] = namespace.get("".join(statement.path), _UNKNOWN_MODULE)
+        imported_name = "".join(statement.path)  # empty for a plain ``import module``
+        local_values[statement.variable] = namespace.get(imported_name, _UNKNOWN_MODULE)
 
     for use in analysis.uses:
         variables = function.__globals__ if use.is_global else local_values
@@ -208,7 +209,11 @@ class _EarlyImporter:
     def _search_function(
         self, function: FunctionType, *, remaining_depth: int, is_always_called: bool
     ) -> None:
-        """Go through a function's imports and uses of variables in order, and into its helpers."""
+        """Go through a function in the order of execution, and run the imports it always makes.
+
+        The helpers that it calls are searched too, down to ``remaining_depth`` levels. Nothing is
+        imported unless the function ``is_always_called`` when the cached function runs.
+        """
         if self._instructions_searched > MAX_SEARCHED:
             raise _StopImporting
         analysis = analyze(function.__code__)
@@ -221,19 +226,22 @@ class _EarlyImporter:
                 local_values[event.variable] = self._resolve_import(
                     event, function.__globals__, always_happens=always_happens
                 )
-                continue
+            else:
+                variables = function.__globals__ if event.is_global else local_values
+                value = variables.get(event.name)
+                self._search_use(event, value, remaining_depth, always_happens=always_happens)
 
-            variables = function.__globals__ if event.is_global else local_values
-            value = variables.get(event.name)
-            if _may_affect_imports(value, event):
-                raise _StopImporting
+    def _search_use(
+        self, use: Use, value: Any, remaining_depth: int, *, always_happens: bool
+    ) -> None:
+        """Search the helper that a use of a variable, such as ``utils.load``, may call."""
+        if _may_affect_imports(value, use):
+            raise _StopImporting
 
-            # A function that is only put into a list or a dict may never be called.
-            is_called = always_happens and event.access is not Access.COLLECT
-            helper = _follow_attributes(value, event.path, load_lazy_modules=is_called)
-            self.search_callable(
-                helper, remaining_depth=remaining_depth, is_always_called=is_called
-            )
+        # A function that is only put into a list or a dict may never be called.
+        is_called = always_happens and use.access is not Access.COLLECT
+        helper = _follow_attributes(value, use.path, load_lazy_modules=is_called)
+        self.search_callable(helper, remaining_depth=remaining_depth, is_always_called=is_called)
 
     def _resolve_import(
         self, statement: Import, namespace: dict[str, Any], *, always_happens: bool

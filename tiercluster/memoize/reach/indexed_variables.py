@@ -77,7 +77,11 @@ class IndexedVariables:
         """Hash the parts of variables that a call's arguments select, as in ``rates[country]``.
 
         Args:
-            arguments: The values, by parameter name.
+            arguments: The call's arguments, by parameter name.
+
+        Returns:
+            The hashes to add to the call's key, and the records of code and variables (reaches)
+            that they were computed from.
 
         Raises:
             UnhashableVariable: A closure variable cannot be hashed.
@@ -88,7 +92,7 @@ class IndexedVariables:
         reaches = [function_reach]
         for variable_symbol, part in parts:
             if part is None or variable_symbol not in function_reach.indexed_variables:
-                continue  # the function's reach now covers the whole variable
+                continue  # the variable had to be hashed whole, which covers this part
             reaches.append(part)
             for symbol, digest in part.symbols.items():
                 if symbol in digests:  # two variables may have the same name
@@ -98,14 +102,16 @@ class IndexedVariables:
         return SelectedInputs(reaches, digests)
 
     def _extend_for(self, parts: Sequence[_VariableAndPart]) -> tuple[Reach, dict[Symbol, bytes]]:
-        """Add the code in the selected values to the function's own code and variables.
+        """Add the classes and functions in the selected values to what the function refers to.
+
+        For example, if ``documents[3]`` is a ``Report``, the methods of ``Report`` are added.
 
         Args:
             parts: Each variable's symbol, with the hashed part such as ``documents[3]``, or with
                 None if the whole variable has to be added.
 
         Returns:
-            The extended reach, and a hash of what was added, if anything was.
+            The function's code and variables with the additions, and a hash of the additions.
         """
         whole_variables = set[Symbol]()
         definitions: dict[_DefinitionSite, SelectedDefinition] = {}
@@ -131,8 +137,11 @@ class IndexedVariables:
         definitions: Mapping[_DefinitionSite, SelectedDefinition],
         whole_variables: frozenset[Symbol],
     ) -> Reach:
-        """Return the function's reach with these additions, reusing an earlier one if possible."""
-        # The cached reach keeps the definitions alive, so their ids stay valid.
+        """Return the function's code and variables (its reach), with these added to them.
+
+        An earlier result for the same additions is reused if they have not changed since.
+        """
+        # The ids are safe to use as a key, because the cached result keeps the definitions alive.
         definition_ids = tuple(id(selected.definition) for selected in definitions.values())
         cache_key = (whole_variables, tuple(definitions), definition_ids)
 
@@ -207,11 +216,12 @@ class _CachedLookup:
         An earlier result is reused if it is still valid. None means that the whole variable must be
         hashed instead.
         """
-        # A part may be remembered under only its first keys. For example, ``arrays[name][row]``
-        # selects the whole array, whatever the row.
+        # Look in the cache after each key, because the later keys may not matter. For example,
+        # ``arrays[name][row]`` hashes the whole array, and is cached under ``name`` alone.
         keys = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
+            # An argument whose lookup would run the user's code is not used as a key.
             key = arguments[name] if is_safe_key(arguments[name]) else MISSING
             keys[name] = key
             cache_key += ((key, type(key)),)  # 1.0 equals 1, but is not a valid index
@@ -220,8 +230,16 @@ class _CachedLookup:
             if part and self._is_valid(part):
                 return part.reach
 
+        return self._hash_and_remember(keys, cache_key)
+
+    def _hash_and_remember(
+        self, keys: Mapping[str, Any], cache_key: tuple[Any, ...]
+    ) -> Reach | None:
+        """Hash the value that these keys select, and cache the result for later calls."""
         selection = self._select(keys)
         reach = self._hash_if_separable(selection, keys)
+
+        # The ids of large values show later whether the program has deleted those values.
         is_cheap_to_keep = reach is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
         self._remember(cache_key[: selection.keys_used], _Part(reach, keys, value_ids))
@@ -258,11 +276,12 @@ class _CachedLookup:
         self._parts = parts
 
     def _hash_if_separable(self, selection: Selection, keys: Mapping[str, Any]) -> Reach | None:
-        """Hash a selected value such as ``documents[3]``; None if its whole variable is needed.
+        """Hash a selected value such as ``documents[3]`` apart from the rest of its variable.
 
-        The value must be plain data, or have been so before the cached function loaded something
-        into it. Its strings must not name globals or code that a library may look up.
+        Return None if that is not safe, so that the whole variable has to be hashed.
         """
+        # The value must be plain data. It may also have been plain data until the cached function
+        # changed it, for example by loading a model into it.
         is_plain_data = selection.has_only_small_primitives or self._is_plain_data(selection)
         if not is_plain_data:
             part_id = self._variable.ref.id.for_part(selection.identity)
@@ -270,9 +289,13 @@ class _CachedLookup:
                 return None
 
         part = self._reach.hash_selected_part(self._variable, keys)
+        if not is_plain_data and not variables_changed_by(part):
+            return None  # it was some other code that made that change
+
+        # A string such as "select * from sales" leads to further inputs, which this would miss.
         if _may_name_globals_or_code(part.files.strings, self._reach):
             return None
-        return part if is_plain_data or variables_changed_by(part) else None
+        return part
 
     def _is_plain_data(self, selection: Selection) -> bool:
         """Return whether selected values can be hashed apart from the rest of their container.
@@ -296,6 +319,7 @@ class _CachedLookup:
         All items are examined, so that a key does not depend on which calls came before it.
         """
         if self._items_share_data is None:
+            # Traverse the container only to collect the objects that occur more than once.
             shared_objects: list[Any] = []
             for _ in self._nested_objects([container], duplicates=shared_objects):
                 pass

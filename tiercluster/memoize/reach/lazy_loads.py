@@ -85,7 +85,7 @@ def _count_loaded_objects(value: Any) -> int | None:
 
     if issubclass(cls, dict) and dict.__len__(value) <= MAX_LOADED:
         # New numbers and strings in a dict are usually counts or ids, rather than loaded objects.
-        # This runs for every dict in a key, so the loops are left to `map`.
+        # So count only the other items. (Hot path: `map` runs the loops in C.)
         item_types = list(map(type, dict.values(value)))
         primitive_count = sum(map(PRIMITIVES.__contains__, item_types))
         return len(item_types) - primitive_count
@@ -106,9 +106,10 @@ def find_lazy_loads(
         after: The outline of its value after the run.
         functions: The user's functions that may have run.
     """
+    # The outlines are listed by attribute name, and the name None stands for the variable itself.
     changed = [name for name in after if after[name] != before.get(name)]
     if None in changed:
-        changed = [None]  # The variable itself has changed, which includes its attributes.
+        changed = [None]  # a new value explains the changes of all its attributes
 
     loads = []
     for name in changed:
@@ -131,23 +132,25 @@ def may_load_attribute(method: FunctionType, name: str) -> bool:
 def _find_loaders(
     name: str, outline: Outline, functions: Sequence[FunctionType]
 ) -> list[FunctionType]:
-    """Return the functions that lazily load a variable or attribute.
+    """Return those of the functions that lazily load the variable or attribute called ``name``.
 
-    Return none if any function other than a constructor stores its arguments there, because the
-    value then depends on which call came first.
+    A loader is a `cached_property`, or a function that writes the value only after a check such as
+    ``if _model is None``. The list is empty if the value is not loaded lazily.
     """
     loaders = [function for function in functions if function is outline.property_function]
     for function in functions:
         code = function.__code__
         if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
-            continue
+            continue  # skip the costly analysis below
 
         writes = [write for write in writes_in(code) if write.name == name]
         stores_arguments = any(write.is_from_arguments for write in writes)
         if stores_arguments and not _is_always_called_with_defaults(function, functions):
-            if code.co_name != "__init__":
-                return []
-        elif writes and any(checks_before_writing(caller.__code__, code) for caller in functions):
+            if code.co_name == "__init__":
+                continue  # a constructor only sets the initial value
+            return []  # the value depends on which call came first, so it is real state
+
+        if writes and any(checks_before_writing(caller.__code__, code) for caller in functions):
             loaders.append(function)
     return loaders
 

@@ -49,14 +49,19 @@ def accept_own_changes(before: Findings, after: Findings) -> list[Symbol]:
     changed = [
         symbol
         for symbol, old_digest in before.symbols.items()
-        if after.symbols.get(symbol, old_digest) != old_digest
+        if symbol in after.symbols and after.symbols[symbol] != old_digest
     ]
 
     changed_by_others = []
     for symbol in changed:
         old = before.variables.get(symbol)
         new = after.variables.get(symbol)
-        if old is None or new is None or not _accept_change(before, old, new):
+        if old is None or new is None:
+            changed_by_others.append(symbol)  # it is code, rather than a variable
+            continue
+
+        is_own_change = _accept_change(before, old, new)
+        if not is_own_change:
             changed_by_others.append(symbol)
     return changed_by_others
 
@@ -89,9 +94,13 @@ def _remember_change(
 
     loads = find_lazy_loads(old.id.name, old.contents, new.contents, reach.definitions.functions)
     if earlier and loads:
-        # The combined change is lazy loading only if the earlier change was, too.
-        loads_by_name = {load.name: load for load in [*loads, *earlier.loads]}
-        loads = list(loads_by_name.values()) if earlier.loads else []
+        # The new record replaces the earlier one, so it has to describe both changes. Together
+        # they are lazy loading only if each of them is.
+        if earlier.loads:
+            loads_by_name = {load.name: load for load in [*loads, *earlier.loads]}
+            loads = list(loads_by_name.values())
+        else:
+            loads = []
 
     change = OwnChange(
         before=old,

@@ -119,7 +119,8 @@ class Budget:
         if package is None or package == SCRIPT or package in self._large_packages:
             return
 
-        # Code that cannot be imported by its name, as from `runpy`, has no files to fall back on.
+        # Once the total is used up, stop analyzing any package. This does not apply to code that
+        # cannot be imported by name, as from `runpy`, since it has no source files to hash instead.
         if self.total > MAX_TOTAL_WORK and is_user_package(package):
             raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
 
@@ -214,6 +215,7 @@ class PackageSources:
         self._classify_modules(list(namespaces), files)
         self.settings = self._find_settings(namespaces)
 
+        # Interning makes equal states give the same object, which callers can compare by identity.
         state = (
             self.digest,
             sorted(self.eager_modules),
@@ -221,6 +223,7 @@ class PackageSources:
             program_size.package_globals,
         )
         self._token = sys.intern(digest_of(state).hex())
+
         # Set these last, so that another thread does not take an unfinished scan to be current.
         self._reload_guards = reload_guards
         self._scanned_size = program_size
@@ -271,6 +274,8 @@ class PackageSources:
 
         # Each statement is reduced to its words: ``import a.b as c`` to {"import", "a", "b", ...}.
         imports = [words for source in sources for words in _words_of_matches(_IMPORT, source)]
+
+        # The module ``a.b`` is taken to be imported if both "a" and "b" occur in imports.
         imported_words = {word for words in imports for word in words}
         self.eager_modules |= {
             name
@@ -278,6 +283,7 @@ class PackageSources:
             if imported_words.issuperset(name.split(".")) and user_package_of(module)
         }
 
+        # After ``import a.b as c``, an assignment such as ``c.rate = 2`` changes the package ``a``.
         package_aliases = {word for words in imports if self._package in words for word in words}
         assigned_names = set[str]()
         for source in sources:
@@ -290,7 +296,7 @@ class PackageSources:
         """Yield the user's source code outside this package that may refer to the package."""
         yield from _notebook_cells()
         if "-c" in sys.orig_argv:
-            yield from sys.orig_argv
+            yield from sys.orig_argv  # the program was given as ``python -c "..."``
 
         other_packages = {
             name for name, module in modules.items() if "." not in name and user_package_of(module)

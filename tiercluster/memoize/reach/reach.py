@@ -24,6 +24,7 @@ from tiercluster.memoize.code.origins import checkout_of, module_name, portable_
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels, MergingLabels
 from tiercluster.memoize.inputs.value_strings import HeldString, strings_in
+from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import named_classes
 
@@ -59,14 +60,16 @@ def reach_of(
     sibling: Reach | None = None,
     earlier_work: int = 0,
 ) -> Reach:
-    """Find and hash all of the user's code and variables that a definition refers to.
+    """Find and hash all of the user's code and variables that ``root`` refers to: its *reach*.
 
     Args:
         root: A cached function, or a function, class or module in one of its arguments.
-        tracking: The cached function's options.
-        checkout: The project's directory, or an empty string.
+        tracking: The cached function's options, such as ``untracked`` and ``hash_by``.
+        checkout: The project's directory, or an empty string. Paths within it are hashed as
+            relative paths.
         is_argument: Whether the root is in an argument.
-        sibling: Another reach in the same key, whose work on large packages is not repeated.
+        sibling: The result of an earlier search for the same cache key. The large packages that it
+            has hashed are not hashed again.
         earlier_work: The work that has already been spent on that key; see `Budget`.
 
     Raises:
@@ -202,37 +205,46 @@ class Reach(Findings):
         return accept_own_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether all inputs that are new in this reach are unchanged since their import.
+        """Return whether the modules that a run has imported add only unchanging inputs.
 
-        If so, hashing them after a run gives the values that the run has read.
+        If so, hashing those inputs after the run gives the values that the run has read.
 
         Args:
-            earlier: The call's reaches from before its run imported further modules.
+            earlier: The call's code and variables from before the run imported those modules.
             old_modules: The ids of the globals of all modules that were loaded at that time.
         """
         known_ids = {variable.id for reach in earlier for variable in reach.variables.values()}
         for variable in self.variables.values():
-            owner, name = variable.id
-            if not name or variable.id in known_ids:
-                continue
-            # Another thread may have assigned a setting in a module that was already loaded.
-            is_old_setting = owner in old_modules and not variable.definitions
-            if variable.is_mutable or is_old_setting or self.writes.assigners.get(name):
+            is_new = variable.id not in known_ids
+            if is_new and self._may_have_changed(variable, old_modules):
                 return False
 
+        # Files and ``depends_on`` values can change at any time, so there must be no new ones.
         known_paths = {path for reach in earlier for path in reach.files.paths}
         new_paths = self.files.paths - known_paths - self.imports.source_files
         known_dependencies = {option for reach in earlier for option in reach.dependencies}
         return not new_paths and known_dependencies.issuperset(self.dependencies)
 
+    def _may_have_changed(self, variable: HashedVariable, old_modules: Collection[int]) -> bool:
+        """Return whether a variable may have changed during the run that first led to it."""
+        owner, name = variable.id
+        if not name:
+            return False  # it is not a real variable, but a value such as the bases of a class
+
+        # Another thread may have assigned a setting in a module that was already loaded.
+        is_old_setting = owner in old_modules and not variable.definitions
+        is_assigned_by_code = bool(self.writes.assigners.get(name))
+        return variable.is_mutable or is_old_setting or is_assigned_by_code
+
     # --- values that the program keeps in memory, and that may be outdated ----------------------
 
     @cached_property
     def memo_digests(self) -> dict[Any, bytes | None]:
-        """For each `functools.cache` helper and each `LazyLoad`, a hash of the code that fills it.
+        """For each value that the program keeps in memory, a hash of the code that computes it.
 
-        A helper's hash is None if it cannot be computed, or if the helpers before it have used up
-        `MAX_MEMO_WORK`.
+        These values are the results of `functools.cache` helpers, and lazily loaded variables. If a
+        hash changes, the value in memory may be outdated. A helper's hash is None if it cannot be
+        computed, or if the helpers before it have used up `MAX_MEMO_WORK`.
         """
         helpers = self.definitions.memoized_helpers
         digests: dict[Any, bytes | None] = dict.fromkeys(helpers)
@@ -297,17 +309,19 @@ def _build_ignoring_own_changes(origin: Origin) -> Reach:
 
 
 def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
-    """Find and hash everything that the origin refers to.
+    """Find and hash all of the code and variables that a function refers to.
 
     Args:
-        origin: The starting point and the options.
+        origin: The function at which to start, and the options.
         reverted: The variables to hash as they were before a cached function changed them.
     """
     if origin.lookup is None:
         labels = Labels()
-    elif shortcut := _hash_primitive_lookup(origin, origin.lookup):
-        return shortcut
     else:
+        # Only one item, such as ``RATES[country]``, is to be hashed. It is often just a number.
+        primitive_result = _hash_primitive_lookup(origin, origin.lookup)
+        if primitive_result is not None:
+            return primitive_result
         labels = origin.lookup.function_reach.labels.copy()
 
     reach = Reach(origin, labels)
@@ -319,10 +333,13 @@ def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
         retry = origin._replace(large_packages=error.large_packages, earlier_work=walk.work)
         return _build(retry, reverted)
 
-    merged_digests = _merge_copies(origin, reverted) if walk.has_found_script_copies else None
-    own_digests = {str(symbol): digest for symbol, digest in reach.symbols.items()}
-    reach.digests_by_label = merged_digests or own_digests
-    reach.digest = digest_of(sorted(reach.digests_by_label.items()))
+    digests = {str(symbol): digest for symbol, digest in reach.symbols.items()}
+    if walk.has_found_script_copies:
+        # cloudpickle has duplicated some functions, which must not change the key.
+        digests = _merge_copies(origin, reverted) or digests
+
+    reach.digests_by_label = digests
+    reach.digest = digest_of(sorted(digests.items()))
     reach.work = walk.work
     return reach
 
@@ -337,6 +354,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if may_be_written or variable.context.tracking.hash_by:
         return None
 
+    # A path inside the project has to be made relative, which only the full hashing does.
     selection = variable.select(lookup.variable.routes, lookup.keys)
     texts = [value for value in selection.values if type(value) is str]
     has_project_path = any(portable_path(text, origin.checkout) != text for text in texts)
@@ -348,6 +366,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     reach.symbols[variable.symbol] = reach.digest
     reach.guards = selection.guards
     if texts:
+        # The strings may name files that the function reads.
         reach.files.strings = set(strings_in(texts))
         reach.files.variable_strings = {HeldString(None, text) for text in reach.files.strings}
     return reach
@@ -380,7 +399,10 @@ def _merge_copies(origin: Origin, reverted: frozenset[VariableId]) -> dict[str, 
 
 
 def _labels_with_unequal_copies(digests: Sequence[tuple[str, bytes]]) -> set[str]:
-    """Return the labels that occur several times, for things that are not all equal."""
+    """Return the labels that several functions or variables share, although they are not equal.
+
+    ``digests`` holds a label, such as "function f", and a hash for each function and variable.
+    """
     last_digests = dict(digests)
     unequal = {label for label, digest in digests if digest != last_digests[label]}
 
@@ -391,8 +413,9 @@ def _labels_with_unequal_copies(digests: Sequence[tuple[str, bytes]]) -> set[str
     for owner, owner_count in copy_counts.items():
         if owner_count == 1:
             continue
-        parts = [label for label in copy_counts if f" {owner} " in f"{label} "]
-        if any(part in unequal or copy_counts[part] != owner_count for part in parts):
-            with_unequal_parts.add(owner)
+        for label, count in copy_counts.items():
+            is_part_of_owner = f" {owner} " in f"{label} "  # the spaces match whole words only
+            if is_part_of_owner and (label in unequal or count != owner_count):
+                with_unequal_parts.add(owner)
 
     return unequal | with_unequal_parts

@@ -77,20 +77,27 @@ class Selection:
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
-        """Follow each chain of lookups in ``routes``, starting at the value of ``getter()``."""
+        """Follow each chain of lookups in ``routes``, starting at the value of ``getter()``.
+
+        ``keys`` holds the call's arguments, for lookups such as ``rates[country]``.
+        """
         self.repeat = partial(Selection, getter, routes, hash_by, keys)
         self._getter = getter
         self._hash_by_classes = tuple(hash_by)
         self._keys = keys
 
+        # The results, which `_follow` fills in. The class's docstring describes them.
         self.values: list[Any] = []
         self.argument_routes: list[Route] = []
         self.needs_whole_variable = False
         self.indexed_container: Any = None
         self.keys_used = 0
         self.guards = Guards()
-        self._outcomes: list[int | list[str] | None] = []  # how each route has ended
-        self._key_path: tuple[Any, ...] = ()
+
+        # How each route has ended: the number of lookups made, or the container types on the way
+        # to a missing item, or None if the route needs an argument.
+        self._outcomes: list[int | list[str] | None] = []
+        self._key_path: tuple[Any, ...] = ()  # the arguments that have led to the last value
 
         # The order affects the hash, so it must be the same in every process.
         ordered_routes = sorted(routes, key=format_route) if len(routes) > 1 else routes
@@ -120,12 +127,12 @@ class Selection:
             if not is_plain_lookup(value, selector) or self._has_hash_by_rule(value):
                 break
 
-            if not selector.is_variable:
+            if not selector.is_variable:  # a literal key, as in ``rates["EU"]``
                 key = selector.key
-            elif self._keys is not None:
+            elif self._keys is not None:  # a parameter as the key, as in ``rates[country]``
                 key = self._keys[selector.key]
-                self._note_argument_lookup(value)
-            else:
+                self._record_argument_lookup(value)
+            else:  # the same, but there is no call yet that could supply the argument
                 self._stop_at_argument(route, steps, value)
                 return
 
@@ -144,7 +151,7 @@ class Selection:
     def _has_hash_by_rule(self, value: Any) -> bool:
         return type(value) not in (dict, list, tuple) and isinstance(value, self._hash_by_classes)
 
-    def _note_argument_lookup(self, container: Any) -> None:
+    def _record_argument_lookup(self, container: Any) -> None:
         if self.keys_used == 0:
             self.indexed_container = container
         self.keys_used += 1
@@ -185,8 +192,8 @@ class Selection:
         self._outcomes.append(len(steps))
         self.values.append(value)
 
-        # Code such as ``models["a"] is default`` can reveal more than the hash of one item covers.
-        # Functions and classes are exempt, because their labels identify them.
+        # The hash of one item cannot show whether ``models["a"] is default``. So an item that is
+        # compared by identity needs the whole variable, unless it has a name, as a function does.
         is_complete = len(steps) == len(route)
         is_definition = issubclass(type(value), FunctionType | type)
         identity_matters = is_complete and has_identity(value) and not is_definition

@@ -26,6 +26,8 @@ from .variables import closure_of
 # The modules whose functions are the methods of a global random generator.
 RANDOM_MODULES: Final = ("random", "numpy.random", "torch")
 
+_NO_MODULE = "None"  # stands in for the module in the full name of a bound method
+
 _DOTTED_NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
 _IMPORT_PATH = re.compile(r"[^\W\d]\w*(?:[.:][^\W\d]\w*)+")
 _FORMULA = re.compile(r"[\w.()+*:, ]*[\w)] *~ *[\w(].*|~ +\w.*")
@@ -170,23 +172,35 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
 
 
 def _library_name_of(value: Any) -> str | None:
-    """Return the full name of a library's module or callable, or None for any other value."""
+    """Return the full name of a library's module or callable, such as "numpy" or "random.choice".
+
+    Return None for the user's own code, and for data.
+    """
     if type(value) in (ModuleType, FunctionType) and is_user_code(value):
         return None
-    if namespace := globals_in(value):
-        return module_name(namespace)
+
+    module_globals = globals_in(value)  # empty unless the value is a module
+    if module_globals:
+        return module_name(module_globals)
+
     if not callable(value) or is_proxy(type(value)):
         return None
+    return _full_name_of_callable(value)
 
-    # A function such as `random.choice` is really a method, and does not know its module.
+
+def _full_name_of_callable(value: Any) -> str:
+    """Return a callable's name with its module, such as "random.choice"."""
     name = str(peek_attribute(value, "__name__"))
+
+    # `random.choice` is really a method of a hidden generator, so look for it in its module.
     for random_module in RANDOM_MODULES:
         if globals_in(sys.modules.get(random_module)).get(name) is value:
             return f"{random_module}.{name}"
 
-    # Any other method belongs to an object, and must not be taken for a function of the module.
-    module = None if type(value) is MethodType else peek_attribute(value, "__module__")
-    return f"{module}.{name}"
+    if type(value) is MethodType:
+        # The method of some other generator must not be mistaken for `random.choice`.
+        return f"{_NO_MODULE}.{name}"
+    return f"{peek_attribute(value, '__module__')}.{name}"
 
 
 # --- quoted annotations -------------------------------------------------------------------------
@@ -234,7 +248,11 @@ def imports_named_in(texts: Iterable[str]) -> Iterator[Import]:
         with suppress(ImportError, ValueError, OSError):
             if package not in is_user_package_by_name:
                 is_user_package_by_name[package] = is_user_package(package)
-            if is_user_package_by_name[package] and (statement := _find_definition(parts)):
+            if not is_user_package_by_name[package]:
+                continue
+
+            statement = _find_definition(parts)
+            if statement:
                 yield statement
 
 

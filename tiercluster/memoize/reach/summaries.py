@@ -190,7 +190,13 @@ class _Summarizer:
         return value
 
     def _describe(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a value for hashing, given the name of the variable or attribute it is in."""
+        """Return a stand-in for a value that can be hashed: a primitive itself, or else a digest.
+
+        Args:
+            name: The name of the variable or attribute that holds the value.
+            value: The value to describe.
+            levels: How many more levels of nested objects may be examined.
+        """
         if type(value) in PRIMITIVES:
             if type(value) is str and may_name_file(value):
                 return self._describe_file_name(value)
@@ -201,8 +207,9 @@ class _Summarizer:
             self._summary.skipped.append((name, value))
             return None
 
+        # Describe each object only once, however often it occurs.
         if id(value) not in self._descriptions:
-            self._described_values.append(value)
+            self._described_values.append(value)  # keeps its id from being reused
             self._descriptions[id(value)] = "itself"  # in case the value contains itself
             if type(value) in _COLLECTIONS:
                 description = self._describe_collection(name, value, levels - 1)
@@ -223,7 +230,9 @@ class _Summarizer:
 
     def _describe_code_or_object(self, name: str, value: Any, levels: int) -> Any:
         """Describe any value that is not a primitive or a built-in collection, for hashing."""
-        if linked_name := self._link_if_other_global(value):
+        # Another function or class of the package is hashed separately, so its name is enough.
+        linked_name = self._link_if_other_global(value)
+        if linked_name:
             return linked_name
 
         kind: Any = type(value)
@@ -234,9 +243,10 @@ class _Summarizer:
         package = user_package_of(value if is_definition else kind)
         is_in_package = package == self._package
         is_from_library = package is None
+        is_other_user_code = not is_in_package and not is_from_library
 
-        # The user's other code, cached functions and paths need more than a summary.
-        if not (is_in_package or is_from_library) or issubclass(kind, (StandsFor, PurePath)):
+        # The user's other code, cached functions and paths need more than a cheap summary.
+        if is_other_user_code or issubclass(kind, (StandsFor, PurePath)):
             return self._leave_to_exact_hash(value)
 
         if is_from_library:
@@ -244,9 +254,9 @@ class _Summarizer:
         if issubclass(kind, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
-            return self._describe(name, value.__wrapped__, levels), self._describe(
-                name, kind, levels
-            )
+            # This wrapper changes at its first call, so describe the function inside it instead.
+            wrapped = self._describe(name, value.__wrapped__, levels)
+            return wrapped, self._describe(name, kind, levels)
         if is_definition:
             return self._describe_definition(name, value, levels, is_in_package=is_in_package)
         return self._describe_instance(name, value, levels)
@@ -314,13 +324,14 @@ class _Summarizer:
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(kind, builtin))
         entries = self._watch_entries(value, base)
 
-        # A dict inside a private object may be filled from a set, or gain empty rows as it is read.
         is_internal_table = base is dict and self._is_inside_private_global(name)
         if is_internal_table and kind is defaultdict:
+            # Merely reading a defaultdict adds empty rows, which must not change the hash.
             entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
 
         items = [[self._describe(name, part, levels) for part in entry] for entry in entries]
         if is_internal_table or base in (set, frozenset):
+            # The order of a set differs between processes, as does that of a table built from one.
             items.sort(key=repr)
 
         # Only a user's subclass has attributes to hash. The placeholders for the other two cases
@@ -332,19 +343,23 @@ class _Summarizer:
         return [kind.__name__, items, self._describe_attributes(value, levels)]
 
     def _watch_entries(self, collection: Any, base: Any) -> list[tuple[Any, ...]]:
-        """Return a mapping's (key, value) pairs, or else one tuple for each item, and watch them.
+        """Return the entries of a collection, and watch the collection for later changes.
 
-        ``base`` is the built-in class that the collection is an instance of.
+        An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. ``base`` is the
+        built-in class that the collection is an instance of.
         """
         is_mapping = hasattr(base, "keys")
-        views = [base.keys(collection), base.values(collection)] if is_mapping else [collection]
-        if base not in (tuple, frozenset):
-            for view in views:
-                self._guards.watch_contents(view)
-
         if not is_mapping:
+            if base not in (tuple, frozenset):  # these cannot change
+                self._guards.watch_contents(collection)
             return [(item,) for item in list(collection) if not self._is_overload(item)]
-        keys, values = views
+
+        # Use the methods of the built-in class, since a subclass may override them.
+        keys = base.keys(collection)
+        values = base.values(collection)
+        self._guards.watch_contents(keys)
+        self._guards.watch_contents(values)
+
         pairs = zip(list(keys), list(values), strict=False)
         return [(key, value) for key, value in pairs if not self._is_overload(key, value)]
 
@@ -353,10 +368,10 @@ class _Summarizer:
         return global_name.startswith("_") and attribute != global_name
 
     def _is_overload(self, key: Any, *values: Any) -> bool:
-        """Return whether a dict's entry maps a tuple of classes to the package's own function.
+        """Return whether an entry looks like ``(Matrix, Matrix): multiply`` in a dispatch table.
 
-        Such entries are skipped, because a multiple dispatch table grows as the package imports
-        more of itself.
+        Entries for the package's own classes and functions are left out of the hash, because such a
+        table grows as the package imports more of itself.
         """
         is_signature = type(key) is tuple and key and all(isclass(item) for item in key)
         if not is_signature:
@@ -415,7 +430,7 @@ class _Summarizer:
 
     def _describe_module(self, module: ModuleType, *, is_in_package: bool) -> str:
         if is_in_package:  # a module that is held as a value may be used in any way
-            self._link_globals(globals_in(module), names=())
+            self._summary.linked_globals |= find_all_globals(globals_in(module), self._guards)
         return module_name(globals_in(module))
 
     def _describe_definition(
@@ -433,22 +448,28 @@ class _Summarizer:
 
     def _describe_class(self, kind: type, levels: int) -> Any:
         """Describe a class for hashing by its name, metaclass, bases and members."""
-        self._guards.watch_contents(vars(kind).values())
+        self._guards.watch_contents(vars(kind).values())  # notice if a member is replaced later
+
         members = {}
         for name, member in list(vars(kind).items()):
             if _is_bookkeeping(kind, name, member):
+                # Counters and caches change as the program runs, so they stay out of the hash.
                 self._summary.skipped.append((name, member))
                 continue
+
             members[name] = member
             if type(member) is str:
-                self._summary.strings.add(member)
+                self._summary.strings.add(member)  # it may name a file that the class reads
 
-        bases = [self._describe("", base, levels) for base in (type(kind), *kind.__bases__)]
+        metaclass_and_bases = (type(kind), *kind.__bases__)
+        bases = [self._describe(name="", value=base, levels=levels) for base in metaclass_and_bases]
         return [kind.__qualname__, bases, self._describe_members(members, levels)]
 
     def _describe_function(self, function: FunctionType, levels: int) -> Any:
         """Describe a function for hashing, and record the globals and files that it may use."""
         summary = self._summary
+
+        # Describing the code also collects its names, and any strings that look like file names.
         names = set[str]()
         string_count = len(summary.strings)
         code_description = self._describe_code(function.__code__, function.__globals__, names)
@@ -461,7 +482,7 @@ class _Summarizer:
             summary.names_read |= code.names_read
 
         if names:
-            self._link_globals(function.__globals__, names)
+            summary.linked_globals |= find_globals(function.__globals__, names, self._guards)
         if "import_module" in names or "__import__" in names:
             summary.has_computed_imports = True
         if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
@@ -497,7 +518,7 @@ class _Summarizer:
         """Describe a code object and those nested in it, and add the names in them to ``names``."""
         names.update(code.co_names)
         for module in _imported_modules(code):
-            self._note_import(module, code, namespace, names)
+            self._record_import(module, code, namespace, names)
 
         description: list[Any] = [code.co_code, code.co_names]
         constants = list(code.co_consts)
@@ -518,16 +539,13 @@ class _Summarizer:
                 description.append(repr(constant))
         return description
 
-    def _link_globals(self, namespace: dict[str, Any], names: Collection[str]) -> None:
-        self._summary.linked_globals |= find_globals(namespace, names, self._guards)
-
-    def _note_import(
+    def _record_import(
         self, module: str, code: CodeType, namespace: dict[str, Any], names: set[str]
     ) -> None:
         """Record that code imports a module, whose name is given without any leading dots."""
         summary = self._summary
 
-        # The import may be absolute, or relative to any enclosing package.
+        # Without the dots, "utils" in the module "a.b" may mean "utils", "a.utils" or "a.b.utils".
         own_name_parts = module_name(namespace).split(".")
         for length in range(len(own_name_parts) + 1):
             candidate = ".".join([*own_name_parts[:length], module]).rstrip(".")
@@ -538,7 +556,8 @@ class _Summarizer:
         if not package or package == self._package or not _is_user_package(package, *sys.path):
             return
 
-        # That is rare, so it is worth a full analysis to confirm that the import is absolute.
+        # The name is that of another of the user's packages. That is rare enough to afford a full
+        # analysis, which shows whether the import really is absolute.
         statements = analyze(code).imports
         if any(statement.module == module and statement.level == 0 for statement in statements):
             summary.imported_user_packages.add(package)
@@ -576,6 +595,11 @@ def find_imported_globals(
     return variables
 
 
+def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Global]:
+    """Return all globals of a module, and of the user's modules that it holds."""
+    return find_globals(namespace, names=(), guards=guards)
+
+
 def find_globals(
     namespace: dict[str, Any], names: Collection[str], guards: Guards
 ) -> dict[str, Global]:
@@ -583,10 +607,13 @@ def find_globals(
 
     If one of them is a user's module, the same names are looked up there too, so that the names
     "config" and "RATE" find ``config.RATE``. Without any names, all globals are returned.
+
+    Checks are added to ``guards`` that notice if one of those modules is replaced.
     """
     variables = {}
     visited_ids = {id(namespace)}
-    queue = deque([(namespace, not names or "globals" in names)])
+    may_read_all = not names or "globals" in names  # ``globals()`` gives access to everything
+    queue = deque([(namespace, may_read_all)])
 
     while queue:
         current, may_read_all = queue.popleft()
@@ -655,16 +682,19 @@ def _rewrites_itself(value: Any) -> bool:
 
 
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
-    """Return whether a class member is an instance counter, or derived data such as a hash."""
-    if name == "__hash__":  # a generated one may hold a salt of this process
+    """Return whether a class member is probably a counter or a cache, rather than a setting."""
+    if name == "__hash__":
+        # A generated hash method may hold a random value that differs between processes.
         return is_generated_member(kind, name, member)
 
-    if type(member) in PRIMITIVES or type(member) in _COLLECTIONS:
+    is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
+    if is_plain_data:
         if not name.startswith("_"):
             return False
+        # A class of immutable objects uses private data to cache or number its instances.
         return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER_NAME.fullmatch(name))
 
-    # In a class of immutable objects, a special kind of dict is most likely a cache.
+    # In such a class, a subclass of dict, such as an LRU dict, is most likely a cache too.
     return issubclass(type(member), dict) and _is_immutable(kind)
 
 

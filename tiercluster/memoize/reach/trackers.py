@@ -54,11 +54,12 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
 
         for self_use in uses_of_self:
             name = first_member_of(self_use)
-            if not _is_plain_data(static_attribute(value, (name,))):
-                if name not in methods:
-                    methods.append(name)  # anything else is checked as a method
-            elif self_use.access is Access.WRITE or self_use.path[-1] in RECORDERS:
-                updated.add(name)
+            if _is_plain_data(static_attribute(value, (name,))):
+                # Look for updates such as ``self.total += cost`` or ``self.log.append(cost)``.
+                if self_use.access is Access.WRITE or self_use.path[-1] in RECORDERS:
+                    updated.add(name)
+            elif name not in methods:
+                methods.append(name)  # whatever is not data must pass the same test, as a method
 
     return updated.intersection(instance_attributes)
 

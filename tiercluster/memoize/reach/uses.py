@@ -65,30 +65,44 @@ def first_member_of(use: Use) -> str:
 
 
 def leads_to_program_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
-    """Return whether a chain of attributes of a library leads to an input of the program.
+    """Return whether the attributes in ``path`` lead from a library to an input of the program.
 
-    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function or
-    mock that the user has patched in. Unlike the rest of a library, these must be hashed by value.
-    Checks that notice a later patch are added to ``guards``.
+    Examples are ``sys.argv``, ``flask.request``, and a function or mock that the user has patched
+    in. Unlike the rest of a library, these must be hashed by value.
+
+    This also adds checks to ``guards``, which notice if the user patches the library later.
     """
     if not path or not issubclass(type(module), ModuleType):
         return False
     if module is sys:
         return path[0] == "argv"
 
-    namespace = globals_in(module)
-    attribute: Any = namespace.get(path[0])
-    kind = type(attribute)
-    # We patch the functions of `os` ourselves during each run, to see which files it reads.
-    if callable(attribute) and module not in (os, os.path):
-        guards.expect(partial(namespace.get, path[0]), attribute)
-
-    is_user_patch = issubclass(kind, FunctionType | type) and is_user_code(attribute)
-    if is_user_patch or derives_from(kind, "unittest.mock:NonCallableMock"):
+    _watch_for_patch(module, path[0], guards)
+    attribute: Any = globals_in(module).get(path[0])
+    if _is_user_patch(attribute):
         return True
-    if issubclass(kind, ModuleType | type):
+
+    if issubclass(type(attribute), ModuleType | type):
         return leads_to_program_input(attribute, path[1:], guards)
-    return is_proxy(kind)
+    return is_proxy(type(attribute))  # such as ``flask.request``
+
+
+def _watch_for_patch(module: ModuleType, name: str, guards: Guards) -> None:
+    """Add a check that notices if a library's function or class is replaced."""
+    if module in (os, os.path):
+        return  # we patch these ourselves during each run, to see which files it reads
+
+    namespace = globals_in(module)
+    attribute = namespace.get(name)
+    if callable(attribute):
+        guards.expect(partial(namespace.get, name), attribute)
+
+
+def _is_user_patch(attribute: Any) -> bool:
+    """Return whether a library's attribute is a mock, or a function or class of the user's."""
+    kind = type(attribute)
+    is_user_definition = issubclass(kind, FunctionType | type) and is_user_code(attribute)
+    return is_user_definition or derives_from(kind, "unittest.mock:NonCallableMock")
 
 
 def service_settings_of(module: Any) -> tuple[str, ...]:
@@ -249,7 +263,8 @@ def written_closure_parts(
         # to connections, which differ in each process.
         if issubclass(type(closure.get(use.name)), FunctionType | StandsFor):
             continue
-        # Judge the use as if the variable held a dict, whatever it holds at the moment.
+        # Ask the question for a dict instead of the present value, so that the answer is the same
+        # before and after the library has filled the variable.
         if not may_change({}, use):
             continue
 

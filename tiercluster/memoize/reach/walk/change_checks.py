@@ -45,21 +45,23 @@ class HashedValue(NamedTuple):
 
 
 def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
-    """Add checks to ``guards`` that will fail once a variable no longer has its present hash."""
+    """Add the cheapest checks to ``guards`` that will detect a later change of a variable."""
     description = hashed.description
     getter = hashed.getter
 
     constant = description.find_constant(hashed.value)
     if constant and not constant.variables:
-        # The user has promised that the value will not change, so its identity is enough.
+        # The user has declared the value with `constant`, and no environment variable affects it.
+        # It is enough to check that the variable still holds that value.
         guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
-    elif description.is_volatile:
-        # The value can change while it holds the same objects, as an array can.
+    elif description.needs_rehashing:
+        # Some values, such as arrays, change in place. Only hashing them again detects that.
         new_description = options.factory_for(UnguardedDescription)
         is_unchanged = partial(_has_digest, new_description, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
     elif description.has_constant:
-        # Ordinary guards would keep a large constant alive after the program has dropped it.
+        # A part of the value is declared constant, so it is probably large. Use checks that do not
+        # keep it in memory after the program has dropped it.
         reselect = hashed.selection.repeat if hashed.selection else None
         renew = partial(_renew_guards, options, getter, reselect, hashed.digest)
         guards.expect(WeakGuards(renew).all_pass, value=True)
@@ -70,16 +72,18 @@ def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions)
 def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
     """Add checks that a variable, and the containers in it, still hold the very same objects."""
     if hashed.selection:
+        # Only a part such as ``config.rate`` was hashed, so only that part has to stay the same.
         guards.extend(hashed.selection.guards)
     else:
         guards.expect(hashed.getter, hashed.value)
 
-    content_guards = hashed.description.guards
-    if not content_guards.is_empty:
-        # If the value is declared constant later, hash it again to get rid of these checks.
-        get_constant = partial(CONSTANTS.get, id(hashed.value))
-        guards.expect(get_constant, get_constant())
-        guards.extend(content_guards)
+    content_checks = hashed.description.guards
+    if not content_checks.is_empty:
+        # The user may pass the value to `constant` later, to avoid the cost of checking its
+        # contents. Treat that as a change, so that these checks are dropped.
+        get_declaration = partial(CONSTANTS.get, id(hashed.value))
+        guards.expect(get_declaration, get_declaration())
+        guards.extend(content_checks)
 
 
 def _has_digest(
@@ -97,9 +101,16 @@ def _renew_guards(
     reselect: Callable[[], Selection] | None,
     digest: bytes,
 ) -> Guards | None:
-    """Hash a variable again after its guards were garbage-collected, and return new guards.
+    """Create new change checks for a variable whose earlier checks were garbage-collected.
 
-    Return None if the variable has changed, or if guards can no longer detect its changes.
+    Args:
+        options: How the variable was hashed.
+        getter: Returns the variable's value.
+        reselect: Looks up the hashed part again, if only a part such as ``config.rate`` was hashed.
+        digest: The hash that the variable had.
+
+    Returns:
+        The checks. None if the variable has changed, or if only hashing can now detect changes.
     """
     new_description = options.factory_for(VariableDescription)
     description = new_description()
@@ -109,7 +120,7 @@ def _renew_guards(
         is_unchanged = description.digest(value) == digest
     except TypeError:
         return None
-    if not is_unchanged or description.is_volatile:
+    if not is_unchanged or description.needs_rehashing:
         return None
 
     guards = Guards()

@@ -43,7 +43,7 @@ class ClassAnalyzer:
         self._introspection = introspection
 
     def analyze(self, symbol: Symbol, kind: type, context: Context) -> str:
-        """Add a class to the key, and return the label of its definition.
+        """Add a class to the cache key, and return the label under which its definition is hashed.
 
         All members are included, whether or not the user's code names them, since a library may
         call any of them.
@@ -52,9 +52,12 @@ class ClassAnalyzer:
         self._findings.definitions.class_labels[id(kind)] = str(symbol)
 
         bases = self._guards.watch_attribute(kind, "__bases__")
-        outline = (type(kind), bases, declared_fields(kind))
+        metaclass = type(kind)
+        definition = (metaclass, bases, declared_fields(kind))
+
+        # Notice if the program later adds a member, or changes the defaults of a named tuple.
         self._guards.watch_contents(vars(kind))
-        if issubclass(kind, tuple):  # a named tuple keeps the defaults of its fields here
+        if issubclass(kind, tuple):
             self._guards.watch_attribute(kind.__new__, "__defaults__")
 
         self._introspection.add_metadata_if_read(symbol, kind, context)
@@ -63,7 +66,7 @@ class ClassAnalyzer:
         self._add_members(symbol, kind, context)
 
         return self._variables.add_value(
-            f"the definition of {symbol}", outline, context.ignoring_unhashable(), owner=kind
+            f"the definition of {symbol}", definition, context.ignoring_unhashable(), owner=kind
         )
 
     def _add_subclasses_if_read(self, symbol: Symbol, kind: type, context: Context) -> None:
@@ -95,15 +98,19 @@ class ClassAnalyzer:
             if context.tracking.is_variable_untracked(qualified_name):
                 continue
 
+            # Notice if the program later replaces the member.
             self._guards.expect(partial(vars(kind).get, name), member)
+
             content = unwrap_descriptor(member)
             if base_libraries and is_library_name_table(kind, name, member):
-                # The order of such a dict may differ between processes.
+                # A library has built this dict, in an order that may differ between processes. So
+                # hash a sorted copy, and watch the original for changes.
                 self._guards.watch_contents(member, dict.values(member))
                 content = dict(sorted(dict.items(member)))
 
             symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
-            variable = VariableRef(symbol, partial(_identity, content), context, kind, name)
+            getter = partial(_identity, content)
+            variable = VariableRef(symbol, getter, context, owner=kind, name=name)
             self._add_member(variable, member, base_libraries, field_libraries)
 
     def _add_member(
@@ -127,14 +134,15 @@ class ClassAnalyzer:
         add_to_key = partial(self._variables.add, variable)
 
         if package is not None and package in field_libraries:
-            # Such a field leads to all of the library's state, so it cannot be hashed.
+            # A field such as an ORM's column refers to all of the library's state, so it cannot be
+            # hashed. Warn the user instead.
             if not is_private and package not in variable.context.tracking.untracked:
                 self._findings.warnings.general.append(messages.unnoticed_fields(package))
         elif type(member) in (int, float):
-            # A number may be a counter of calls or instances.
+            # Leave the number out if it turns out to be a counter that the code only increments.
             self._state.defer_until_read(name, add_to_key, is_number=True)
         elif is_special_data(name, member) or (is_private and package in base_libraries):
-            # This is probably a library's internal bookkeeping.
+            # This is probably a library's internal data, which matters only if the user reads it.
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()

@@ -71,7 +71,8 @@ class FunctionAnalyzer:
             return self._analyze_library_function(label, function, code, context)
 
         if context.if_unhashable is IfUnhashable.IGNORE:
-            # A library's object has led here, but the variables from here on are the user's.
+            # We got here through a library's object, where unhashable values are skipped silently.
+            # This function's variables are the user's, so they deserve a warning again.
             context = context.warning_if_unhashable()
         return self._analyze_user_function(label, function, code, context)
 
@@ -80,19 +81,22 @@ class FunctionAnalyzer:
     def _analyze_user_function(
         self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
     ) -> list[Any]:
-        """Add the variables and imports of a user's function, and return a description of it."""
-        state = self.state
-        state.budget.spend(state.current_package, code.size)
-        state.findings.definitions.functions.append(function)
+        """Add the variables and imports of a user's function to the cache key.
 
-        # A lookup such as ``rates[country]`` can be followed only if its key will be known.
-        known_keys = state.index_parameters if function is state.origin.root else ()
-        code = code._replace(uses=tuple(use.with_known_keys(known_keys) for use in code.uses))
+        Returns:
+            A description to hash: the function's code and name, and the labels of what it uses.
+        """
+        self.state.budget.spend(self.state.current_package, code.size)
+        self.state.findings.definitions.functions.append(function)
+
+        code = self._drop_lookups_with_unknown_keys(function, code)
         global_uses = [use for use in code.uses if use.is_global]
         names = code.mentioned | {use.name for use in global_uses}
+        self._record_names(code, names)
+        self._record_assignments(label, code)
+        self._record_mutations(label, code)
 
-        self._note_names(code, names)
-        self._note_writes(label, code)
+        # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
         strings = self.queries.collect(function, names, context)
         imports = [*code.imports, *imports_named_in(strings)]
 
@@ -100,14 +104,27 @@ class FunctionAnalyzer:
         self._add_attributes_if_read(label, function, context)
         self.introspection.add_metadata_if_read(label, function, context)
 
+        # The name can affect a result: pandas names a column after the function that fills it.
+        function_name = self.state.guards.watch_attribute(function, "__name__")
         return [
             code.digest,
-            state.guards.watch_attribute(function, "__name__"),  # pandas names a column after it
+            function_name,
             self._script_path(function),
             self._add_closure(label, function, code.uses, context),
             [self.references.add_global(function.__globals__, use, context) for use in global_uses],
             [self.local_imports.add(function, code, statement, context) for statement in imports],
         ]
+
+    def _drop_lookups_with_unknown_keys(
+        self, function: FunctionType, code: CodeAnalysis
+    ) -> CodeAnalysis:
+        """Treat ``rates[country]`` as a use of all of ``rates``, unless ``country`` will be known.
+
+        Only the arguments of the cached function itself are known when a key is derived.
+        """
+        is_cached_function = function is self.state.origin.root
+        known_keys = self.state.index_parameters if is_cached_function else ()
+        return code._replace(uses=tuple(use.with_known_keys(known_keys) for use in code.uses))
 
     def _script_path(self, function: FunctionType) -> str | None:
         """Return the file of a function in the script, since all scripts have one module name."""
@@ -116,38 +133,43 @@ class FunctionAnalyzer:
         path = file_of(function.__globals__)
         return portable_path(path, self.state.origin.checkout) if path else None
 
-    def _note_names(self, code: CodeAnalysis, names: frozenset[str]) -> None:
+    def _record_names(self, code: CodeAnalysis, names: frozenset[str]) -> None:
         """Record the names and strings in a function, which show what else it may read."""
         findings = self.state.findings
         findings.names.possible_attributes |= code.mentioned
         findings.names.read |= code.names_read
         findings.files.strings |= code.strings
 
-        # For example, a call of `inspect.getdoc` reads ``__doc__``.
-        for attribute, accessors in INTROSPECTED.items():
-            if not names.isdisjoint(accessors):
+        # Some attributes are read indirectly. For example, `inspect.getdoc` reads ``__doc__``.
+        for attribute, accessor_names in INTROSPECTED.items():
+            if any(accessor in names for accessor in accessor_names):
                 findings.names.possible_attributes.add(attribute)
 
         if can_read_any_variable(code):
             self.partial_reads.code_reads_frames = True
 
-    def _note_writes(self, label: str, code: CodeAnalysis) -> None:
-        """Record the names of the variables and attributes that a function may assign or mutate."""
+    def _record_assignments(self, label: str, code: CodeAnalysis) -> None:
+        """Record the names of the variables and attributes that the function ``label`` assigns."""
         writes = self.state.findings.writes
         for name in code.assigned:
             writes.writers[name].add(label)
             writes.assigners[name].add(label)
         self.state.incremented_attributes |= code.incremented
 
-        # The assigned names also include closure variables, and attributes such as ``self.rate``.
+        # Of the assigned names, keep those that are neither closure variables nor attributes.
+        closure_variables = code.rebound
         assigned_attributes = {use.target for use in code.uses} - code.incremented
-        writes.altered_globals |= code.assigned - code.rebound - assigned_attributes
+        writes.altered_globals |= code.assigned - closure_variables - assigned_attributes
 
-        # Record the mutations, such as ``self.memo[key] = ...`` or ``seen.add(key)``.
+    def _record_mutations(self, label: str, code: CodeAnalysis) -> None:
+        """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
+        writes = self.state.findings.writes
         for use in code.uses:
-            calls_filling_method = bool(use.path) and use.path[-1] in FILLERS
-            if use.access is not Access.WRITE and not calls_filling_method:
+            calls_mutating_method = bool(use.path) and use.path[-1] in FILLERS
+            if use.access is not Access.WRITE and not calls_mutating_method:
                 continue
+
+            # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
             for name in (use.name, *use.path):
                 writes.writers[name].add(label)
             if use.is_global:
@@ -161,34 +183,55 @@ class FunctionAnalyzer:
         """Describe a function that a library has created, usually the wrapper of a decorator.
 
         The closure of such a function holds the user's function and options, so it is added to the
-        key. State that the wrapper changes, such as a count of retries, is left out.
+        cache key.
         """
         self.state.labels.modules.add(module_name(function.__globals__))
+        must_be_exact = (
+            self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
+        )
         lenient = context.ignoring_unhashable()
-        is_strict = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
 
         wrapped = vars(function).get("__wrapped__")
         if wrapped:
             self.variables.add_value(f"what {label} wraps", wrapped, context, owner=function)
             self.introspection.add_wrapped_annotations(label, function, innermost(wrapped), lenient)
-
-        if is_strict and not wrapped:
+            closure_labels = self._add_closure_without_state(label, function, code, lenient)
+        elif must_be_exact:
             # The function is an argument, and only its closure identifies it. Omit nothing.
-            written_parts = {}
             self._add_defaults(label, function, context)
+            closure_labels = self._add_whole_closure_variables(label, function, code.uses, context)
         else:
-            written_parts = written_closure_parts(code, closure_of(function))
-            self._add_defaults(label, function, lenient)
-            self._add_decorator_options(label, function, written_parts, lenient)
+            # After ``predict = load_model(name)``, the closure holds the user's model. So warn if
+            # it cannot be hashed, unless this function is itself part of a library's state.
+            if context.if_unhashable is not IfUnhashable.IGNORE:
+                context = context.warning_if_unhashable()
+            closure_labels = self._add_closure_without_state(label, function, code, context)
 
-            # After ``predict = load_model(name)``, the closure holds the user's model.
-            holds_user_data = not wrapped and context.if_unhashable is not IfUnhashable.IGNORE
-            context = context.warning_if_unhashable() if holds_user_data else lenient
-
-        whole_reads = [use._replace(route=()) for use in code.uses if use.name not in written_parts]
-        closure_labels = self._add_closure(label, function, whole_reads, context)
         # An argument also needs its code, since a factory may define several functions of one name.
-        return [code.digest if is_strict else False, *closure_labels]
+        code_digest = code.digest if must_be_exact else False
+        return [code_digest, *closure_labels]
+
+    def _add_closure_without_state(
+        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+    ) -> list[str | None]:
+        """Add the defaults and closure of a library's function to the key, and return the labels.
+
+        State that the function changes as it runs, such as a count of retries, is left out.
+        """
+        lenient = context.ignoring_unhashable()
+        written_parts = written_closure_parts(code, closure_of(function))
+        self._add_defaults(label, function, lenient)
+        self._add_decorator_options(label, function, written_parts, lenient)
+
+        read_only_uses = [use for use in code.uses if use.name not in written_parts]
+        return self._add_whole_closure_variables(label, function, read_only_uses, context)
+
+    def _add_whole_closure_variables(
+        self, label: str, function: FunctionType, uses: Sequence[Use], context: Context
+    ) -> list[str | None]:
+        """Add the closure variables in ``uses`` whole, even if the code reads only parts."""
+        uses_without_lookups = [use._replace(route=()) for use in uses]
+        return self._add_closure(label, function, uses_without_lookups, context)
 
     def _add_decorator_options(
         self,
@@ -206,7 +249,7 @@ class FunctionAnalyzer:
                 continue  # this variable is hashed whole
 
             for option in fixed_attributes_of(value, written_parts[name]):
-                self.state.note_possible_write(option)
+                self.state.record_possible_write(option)
                 variable = VariableRef(
                     symbol=Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}"),
                     getter=partial(peek_attribute, value, option, MISSING),
@@ -219,15 +262,20 @@ class FunctionAnalyzer:
     # --- cached functions -----------------------------------------------------------------------
 
     def analyze_cached(self, label: str, function: Tracked, caller_context: Context) -> str:
-        """Add a cached function that other code calls, applying the options of both functions."""
+        """Add a cached function that is called by another one to the caller's cache key.
+
+        Returns:
+            The label under which the called function is hashed.
+        """
         self.state.guards.watch_attribute(function, "__wrapped__")
-        own_options = function._tracking()
+        callee_options = function._tracking()
         version = function._stands_for()
 
+        # The options of both functions apply. Where they conflict, the caller's win.
         caller_options = caller_context.tracking
-        combined_options = own_options._replace(
-            untracked=own_options.untracked | caller_options.untracked,
-            hash_by={**own_options.hash_by, **caller_options.hash_by},
+        combined_options = callee_options._replace(
+            untracked=callee_options.untracked | caller_options.untracked,
+            hash_by={**callee_options.hash_by, **caller_options.hash_by},
         )
         context = Context(caller_context.if_unhashable, combined_options)
 
@@ -240,14 +288,18 @@ class FunctionAnalyzer:
         return self.variables.add_value(f"the version in {label}", version, context, owner=function)
 
     def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
-        """Add the code in a cached function's ``hash_by`` and ``depends_on`` options to the key."""
+        """Add the functions in the ``hash_by`` and ``depends_on`` options to the cache key.
+
+        Editing such a function then invalidates the results. The ``depends_on`` option is also
+        added to the findings, so that each call can evaluate it.
+        """
         depends_on = context.tracking.depends_on
         dependencies = self.state.findings.dependencies
         if depends_on is not None and depends_on not in dependencies:
             dependencies.append(depends_on)
 
-        # A function in ``hash_by`` is called for each key, and its result reflects any variables
-        # that it reads. So its own instructions are enough.
+        # Only the bytecode of a ``hash_by`` function is hashed. The variables that it reads need
+        # not be, because they show in its result, which is part of each key.
         rule_code = [getattr(rule, "__code__", rule) for rule in context.tracking.hash_by.values()]
         dependency_code = depends_on.code if depends_on is not None else None
         if rule_code or dependency_code:
@@ -282,20 +334,21 @@ class FunctionAnalyzer:
         return labels
 
     def _add_defaults(self, label: str, function: FunctionType, context: Context) -> None:
-        """Add the default values of a function's parameters to the key."""
+        """Add the default values of a function's parameters to the cache key."""
         is_cached_function = function is self.state.cached_function
-        omitted = context.tracking.untracked
+        excluded_names = context.tracking.untracked
         if is_cached_function:
-            omitted |= self.state.origin.tracking.ignored
+            excluded_names |= self.state.origin.tracking.ignored
 
-        # Functions from one factory may differ only in their defaults, which must then be hashed
-        # exactly. For other functions, a warning is enough.
-        is_from_factory = not is_cached_function and "<" in function.__code__.co_qualname
-        if context.if_unhashable is IfUnhashable.RAISE and not is_from_factory:
+        # Two lambdas or nested functions may differ only in their defaults, so an unhashable
+        # default must be an error there. For other functions, a warning is enough.
+        is_nested_or_lambda = "<" in function.__code__.co_qualname  # "<locals>" or "<lambda>"
+        needs_exact_defaults = is_nested_or_lambda and not is_cached_function
+        if context.if_unhashable is IfUnhashable.RAISE and not needs_exact_defaults:
             context = context.warning_if_unhashable()
 
         defaults = self._watch_defaults(function)
-        for name in sorted(defaults.keys() - omitted):
+        for name in sorted(defaults.keys() - excluded_names):
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.DEFAULT, f"{name} of {label}"),
                 getter=partial(defaults.get, name),

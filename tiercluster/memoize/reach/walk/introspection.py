@@ -76,8 +76,8 @@ class Introspection:
                 continue
 
             if issubclass(type(named_type), type):
-                # Hash the class, but not the global that holds it. A worker that has received a
-                # copy of the annotated class lacks that global, and must derive the same key.
+                # Add the class itself to the key, and only watch the global that holds it. That
+                # global may be missing in a worker process, which must derive the same key.
                 self._state.guards.expect(partial(namespace.get, use.name), global_value)
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``

@@ -17,8 +17,9 @@ from tiercluster.memoize.reach.findings import HashedVariable, VariableId
 from tiercluster.memoize.reach.packages import PackageSources, sources_of
 from tiercluster.memoize.reach.summaries import (
     Binding,
+    Summary,
     bindings_check,
-    find_globals,
+    find_all_globals,
     find_imported_globals,
     summary_of,
 )
@@ -47,10 +48,11 @@ class LargePackages:
         self._bindings: dict[tuple[int, str], Binding] = {}
 
     def globals_to_summarize(self, definition: Any) -> dict[str, Global]:
-        """Return the globals to hash in place of a definition in a large package, by their names.
+        """Return the globals to hash cheaply instead of analyzing a function, class or module.
 
-        The result is empty if the definition should be analyzed in full. That includes the cached
-        function itself, and code that a factory has created.
+        For a function ``add`` in the large package ``sympy``, that is the global
+        ``sympy.core.add``. The result is empty if the definition should be analyzed in full, as the
+        cached function itself always is.
         """
         if not self._large_packages or definition is self._state.cached_function:
             return {}
@@ -60,30 +62,31 @@ class LargePackages:
             return {variable.qualified_name: variable}
 
         if self._state.current_package in self._large_packages:
-            # A module stands for all of its globals. Other definitions have none of their own.
-            return find_globals(globals_in(definition), names=(), guards=self._state.guards)
+            # If the definition is a module, take all of its globals. Otherwise this finds nothing.
+            return find_all_globals(globals_in(definition), self._state.guards)
         return {}
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
         """Hash these globals of large packages, and all the globals that their code mentions."""
         queue = deque([(self._state.current_symbol, variables)])
         while queue:
-            referrer, mentioned = queue.popleft()
-            for qualified_name, variable in sorted(mentioned.items()):
+            referrer, mentioned_globals = queue.popleft()
+            for qualified_name, variable in sorted(mentioned_globals.items()):
                 symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
                 symbol = self._state.unique_symbol(variable.namespace, symbol, context)
 
-                # Summaries do not distinguish reads from writes, so any mention may be a write.
+                # The code is not analyzed, so assume that it may change any global it mentions.
                 self._findings.writes.writers[variable.name].add(referrer)
                 if symbol in self._findings.summarized:
                     continue
 
                 if variable.package not in self._large_packages:
+                    # The code has led out of the large packages, so the normal analysis applies.
                     self._references.add_whole_global(variable.namespace, variable.name, context)
                 elif not context.tracking.is_untracked(qualified_name, variable.name):
                     self._findings.summarized.add(symbol)
-                    linked_globals = self._add_summary(symbol, variable, context)
-                    queue.append((symbol, linked_globals))
+                    further_globals = self._add_summary(symbol, variable, context)
+                    queue.append((symbol, further_globals))
 
     def finish(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
@@ -100,39 +103,51 @@ class LargePackages:
         assert summary is not None
         self._variables.follow(symbol, context)
 
+        self._record_possible_inputs(summary, variable)
+        for package in summary.imported_user_packages:
+            self._add_sources(package)
+
+        imported_globals = find_imported_globals(summary, sources, self._findings.guards)
+        return summary.linked_globals | imported_globals
+
+    def _record_possible_inputs(self, summary: Summary, variable: Global) -> None:
+        """Record the strings, names and modules that show which files and libraries code uses."""
         findings = self._findings
         findings.files.strings |= summary.strings
         findings.labels.modules |= summary.module_names
         findings.names.read |= summary.names_read
+
+        # Code that asks for its module's location probably reads files from there.
         if "__file__" in summary.names_read and (file := file_of(variable.namespace)):
             findings.files.module_directories.add(os_path.dirname(file))
-
-        for package in summary.imported_user_packages:
-            self._add_sources(package)
-        return summary.linked_globals | find_imported_globals(summary, sources, findings.guards)
 
     def _hash_summary(
         self, symbol: Symbol, variable: Global, sources: PackageSources, context: Context
     ) -> HashedVariable:
-        """Hash a large package's global by its summary, plus the values that a summary omits."""
+        """Hash a global of a large package, and watch it for later changes.
+
+        A cheap summary covers the package's own code and simple data. Anything else in the value,
+        such as an array, is hashed in full and combined with that summary.
+        """
         summary = summary_of(variable)
         self._bindings |= summary.bindings
         if not summary.guards.is_empty:
             self._state.guards.extend(summary.guards)
 
-        # Other code may hash the same global in full, so its changes are tracked separately here.
+        # Other code may hash the same global in full, so the summary needs an id of its own.
         variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
 
-        # What looks like a cache is a setting after all if code outside the package assigns it.
+        # A summary skips attributes that look like caches. But if code outside the package assigns
+        # such an attribute, it is really a setting.
         settings = [value for name, value in summary.skipped if name in sources.assigned_names]
-        exact_values = (*summary.exact_values, *settings)
-        if not exact_values:
+        values_to_hash_in_full = (*summary.exact_values, *settings)
+        if not values_to_hash_in_full:
             fingerprint = Fingerprint(summary.digest, summary.digest)
             return HashedVariable(
                 variable_id, value_id=None, fingerprint=fingerprint, summary=summary
             )
 
-        combined = (summary.digest, *exact_values)
+        combined = (summary.digest, *values_to_hash_in_full)
         hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
         return hashed._replace(value_id=None, is_mutable=True, summary=summary)
 

@@ -28,7 +28,13 @@ class LocalImports:
     def add(
         self, function: FunctionType, code: CodeAnalysis, statement: Import, context: Context
     ) -> list[str | None]:
-        """Add to the key what a function uses of a name it imports, and return the labels."""
+        """Add what a function gets from one of its import statements to the cache key.
+
+        For ``from config import RATE``, that is the variable ``config.RATE``.
+
+        Returns:
+            The labels under which the imported variables are hashed.
+        """
         try:
             name = absolute_name(statement, function.__globals__)
             package = name.partition(".")[0]
@@ -39,25 +45,40 @@ class LocalImports:
             return []
         self._state.labels.modules.add(package)
 
-        if is_user_module and (pending_module := first_unimported_module(name, statement)):
+        # The variables of a module that is not loaded yet cannot be hashed.
+        pending_module = first_unimported_module(name, statement) if is_user_module else None
+        if pending_module:
             is_in_own_body = self._is_in_cached_function(function, code, statement)
-            self._note_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
+            self._record_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
             return []
 
         self._watch_module(package)
         if is_user_module:
             self._watch_module(name)
+
+        # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
         module: Any = sys.modules.get(name if statement.is_from else package)
         self._add_settings_if_imported_by_script(package, module, context)
 
-        # A library's code is not hashed, so only the user's modules and inputs such as `sys.argv`
-        # add anything to the key.
+        uses = _uses_of_imported_name(code, statement)
+        if is_user_module:
+            return [self._references.add_module_attribute(module, use, context) for use in uses]
+        return self._add_library_inputs(function, name, module, uses, context)
+
+    def _add_library_inputs(
+        self, function: FunctionType, name: str, module: Any, uses: list[Use], context: Context
+    ) -> list[str | None]:
+        """Add the inputs that a function reads from a library, and return their labels.
+
+        A library's code is not hashed, so only inputs such as `sys.argv` add anything to the key.
+        ``module`` is None if the library called ``name`` is not loaded yet.
+        """
         labels = []
-        for use in _uses_of_imported_name(code, statement):
-            if is_user_module or leads_to_program_input(module, use.path, self._state.guards):
+        for use in uses:
+            if leads_to_program_input(module, use.path, self._state.guards):
                 labels.append(self._references.add_module_attribute(module, use, context))
             else:
-                library = module or ModuleType(name)  # its name is enough if it is not loaded yet
+                library = module or ModuleType(name)  # an empty stand-in will do for the warning
                 self._references.warn_if_name_is_computed(
                     function.__globals__, library, use, context
                 )
@@ -71,7 +92,7 @@ class LocalImports:
             return False
         return any(event is statement for event, _ in code.events)
 
-    def _note_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
+    def _record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
         """Record that the current function may import a user's module that is not loaded yet."""
         self._state.guards.expect(partial(sys.modules.get, module), None)
 

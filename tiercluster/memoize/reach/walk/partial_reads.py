@@ -49,17 +49,17 @@ class PartialReads:
         self._uses = defaultdict[Symbol, set[Use]](set)  # the copies of a global share an entry
         self._mutated_ids = set[int]()
 
-    def note_use(self, symbol: Symbol, use: Use) -> None:
+    def record_use(self, symbol: Symbol, use: Use) -> None:
         """Record any use of a variable, whether it reads a part or the whole."""
         self._uses[symbol].add(use)
 
-    def note_mutation(self, value: Any) -> None:
+    def record_mutation(self, value: Any) -> None:
         """Record that the code writes into a value, which must therefore be hashed whole."""
         self._mutated_ids.add(id(value))
 
     def require_whole(self, symbol: Symbol) -> None:
         """Have all of a variable hashed, by recording a use that looks nothing up."""
-        self.note_use(symbol, Use(name="", is_global=True))
+        self.record_use(symbol, Use(name="", is_global=True))
 
     def defer(self, variable: VariableRef, route: Route) -> str:
         """Postpone hashing a variable until `hash_deferred`, and return its label."""
@@ -74,8 +74,8 @@ class PartialReads:
         called repeatedly, and hashes a variable again if new lookups have appeared.
         """
         state = self._state
-        state.current_package = None
-        state.findings.indexed_variables.clear()
+        state.current_package = None  # this work is not charged to any package's budget
+        state.findings.indexed_variables.clear()  # they are collected afresh below
         index_parameters = state.index_parameters
 
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
@@ -86,13 +86,17 @@ class PartialReads:
                 lookups_by_symbol[symbol] = self._collect_lookups(variable, index_parameters)
             lookups = lookups_by_symbol[symbol]
 
-            if read.route in lookups.argument_routes:
-                self._note_indexed_variable(symbol, lookups._replace(ref=variable))
-            if read.hashed_routes != lookups.routes:
+            # A part such as ``rates[country]`` can only be hashed once the arguments are known.
+            depends_on_argument = read.route in lookups.argument_routes
+            if depends_on_argument:
+                self._record_indexed_variable(symbol, lookups._replace(ref=variable))
+
+            has_new_lookups = read.hashed_routes != lookups.routes
+            if has_new_lookups:
                 read.hashed_routes = lookups.routes
                 self._variables.add(variable, lookups.routes)
 
-    def _note_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
+    def _record_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
         indexed_variables = self._state.findings.indexed_variables
         earlier = indexed_variables.get(symbol)
         # If one use only appends to a file and another reads it, the file is an input.
@@ -113,15 +117,18 @@ class PartialReads:
 
     def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
         """Return whether code may change a variable, or read it other than by visible lookups."""
-        if self.code_reads_frames or id(variable.getter()) in self._mutated_ids:
+        is_mutated = id(variable.getter()) in self._mutated_ids
+        if is_mutated or self.code_reads_frames:
             return True
         if self._state.is_in_large_package(self._state.cached_function):
-            return True  # the rest of that package is not analyzed
+            return True  # the rest of that package is not analyzed, so it may do anything
 
-        # A query or a formula can name any variable of its frame. Such references are detected for
-        # globals, but not for closure variables.
-        if all(use.is_global for use in self._uses[variable.symbol]):
-            return False
+        # A string such as "select * from sales" reads the variable ``sales``. For a global, that
+        # has been recorded as a use. For a closure variable it has not, so any query may read it.
+        is_closure_variable = any(not use.is_global for use in self._uses[variable.symbol])
+        return is_closure_variable and self._code_has_queries_or_formulas()
+
+    def _code_has_queries_or_formulas(self) -> bool:
         findings = self._state.findings
         if findings.names.query_runners:
             return True

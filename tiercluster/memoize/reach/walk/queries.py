@@ -65,12 +65,17 @@ class QueryStrings:
         if may_run_queries(identifiers):
             findings.names.query_runners.append(QueryRunner(namespace, identifiers))
 
-        # A table that is not a Python variable lives inside DuckDB, where it cannot be hashed.
-        tables = duckdb_tables_read_by(strings, identifiers) - _local_names(function)
-        for table in sorted(tables):
-            if table not in namespace and not context.tracking.is_untracked(table):
-                findings.warnings.general.append(messages.unnoticed_table(table))
+        self._warn_about_stored_tables(function, strings, identifiers, context)
         return strings
+
+    def _warn_about_stored_tables(
+        self, function: FunctionType, strings: set[str], identifiers: set[str], context: Context
+    ) -> None:
+        """Warn about queries of tables that live inside DuckDB, where they cannot be hashed."""
+        for table in sorted(duckdb_tables_read_by(strings, identifiers)):
+            is_python_variable = table in _local_names(function) or table in function.__globals__
+            if not is_python_variable and not context.tracking.is_untracked(table):
+                self._state.findings.warnings.general.append(messages.unnoticed_table(table))
 
     def add_named_globals(self) -> None:
         """Add the globals that the collected strings refer to, as in "select * from sales".

@@ -69,8 +69,12 @@ class ReferenceResolver:
         return self.add_global(namespace, Use(name, is_global=True), context)
 
     def add_global(self, namespace: dict[str, Any], use: Use, context: Context) -> str | None:
-        """Add to the key what one use of a global reads, and return the label of that."""
-        self._note_module_access(namespace, use.name)
+        """Add a global variable that a function uses to the cache key.
+
+        Returns:
+            The label under which the variable is hashed, or None if this use adds nothing.
+        """
+        self._record_module_access(namespace, use.name)
         if use.name in _MODULE_METADATA:
             return None
 
@@ -80,8 +84,9 @@ class ReferenceResolver:
             return None
         self.warn_if_name_is_computed(namespace, getter(), use, context)
 
-        if use.name not in namespace and use.name not in self._findings.writes.assigners:
-            # This is usually a built-in, which a global of the same name may shadow later.
+        is_assigned_by_code = use.name in self._findings.writes.assigners
+        if use.name not in namespace and not is_assigned_by_code:
+            # This is usually a built-in. Only check that no global of that name appears later.
             self._guards.expect(getter, MISSING)
             return None
 
@@ -94,7 +99,7 @@ class ReferenceResolver:
         )
         return self.add_use(variable, use)
 
-    def _note_module_access(self, namespace: dict[str, Any], name: str) -> None:
+    def _record_module_access(self, namespace: dict[str, Any], name: str) -> None:
         if module_name(namespace) == SCRIPT:
             self.script_namespaces.add(id(namespace))
 
@@ -113,10 +118,12 @@ class ReferenceResolver:
 
         attribute = use.path[0]
         if attribute not in namespace and "__getattr__" in namespace:
+            # The module computes the attribute, so the function that does so is an input.
             self.add_whole_global(namespace, "__getattr__", context)
 
         if not is_user_code(module) or self._state.is_in_large_package(module):
-            # The module's own code is not analyzed, and may read any part of the variable.
+            # The module's own code is not analyzed, and may read any part of the variable. So
+            # discard the lookups in this use, which has the whole variable hashed.
             use = use._replace(route=())
         return self.add_global(namespace, use.inside_module(), context)
 
@@ -131,10 +138,11 @@ class ReferenceResolver:
         if is_computed_lookup(value, use):
             warnings.general.append(messages.unnoticed_input(subject, use.name))
         elif is_computed_import(value, use):
-            is_first = not warnings.computed_imports
+            is_first_computed_import = not warnings.computed_imports
             warnings.computed_imports.append(messages.unnoticed_input(subject, use.name))
-            if is_first:
-                # The imported module may read any setting that the script has assigned.
+            if is_first_computed_import:
+                # We cannot tell which module gets imported, or what it reads. So add all settings
+                # that the script may have assigned, as in ``config.RATE = 2``, to the key.
                 for shared_namespace, name in globals_named_by_script():
                     self.add_whole_global(shared_namespace, name, context)
 
@@ -152,11 +160,13 @@ class ReferenceResolver:
             return self.add_module_attribute(value, use, variable.context)
 
         if may_change(value, use):
-            self._state.note_possible_write(use.name)
+            self._state.record_possible_write(use.name)
         if is_write_only(value, use):
-            self._partial_reads.note_mutation(value)
+            self._partial_reads.record_mutation(value)
             return None
 
+        # A call such as ``tracker.add(cost)`` only updates counters, which can be left out. That
+        # is not attempted if the user's ``hash_by`` option says how to hash objects.
         if not variable.context.tracking.hash_by:
             counters = bookkeeping_attributes(value, use)
             if counters:
@@ -172,20 +182,23 @@ class ReferenceResolver:
         return leads_to_program_input(value, use.path, self._guards)
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
-        """Add a variable that the code reads, with the further inputs that its value leads to."""
+        """Add a variable that the code reads to the cache key, and return its label."""
         self.add_service_settings(value, variable.context)
         self._add_input_attributes(variable, value, use)
 
         if use.access is Access.LOG:
+            # The variable names a file that the code only appends to, so the file is not an input.
             variable = variable._replace(is_log=True)
-        elif use.joined:  # as in ``DATA_DIR / "sales.csv"``
+        elif use.joined:
+            # In ``DATA_DIR / "sales.csv"``, the file at the joined path is an input.
             directory = static_attribute(value, use.path)
             if issubclass(type(directory), Path):
                 self._findings.files.paths.add(os_path.join(directory, *use.joined))
 
-        self._partial_reads.note_use(variable.symbol, use)
+        self._partial_reads.record_use(variable.symbol, use)
         reads_only_a_part = use.route and is_plain_lookup(value, use.route[0])
         if reads_only_a_part:
+            # For ``config.rate``, wait until it is known what else the code reads of ``config``.
             return self._partial_reads.defer(variable, use.route)
         return self._variables.add(variable)
 
@@ -213,12 +226,12 @@ class ReferenceResolver:
         The code only updates those attributes, so they cannot affect its result. The object's class
         and its other attributes are hashed one by one.
         """
-        self._partial_reads.note_mutation(tracker)
+        self._partial_reads.record_mutation(tracker)
         self._guards.expect(variable.getter, tracker)
 
         member_names = {*attributes(tracker), *methods_called_by(use)}
         for name in sorted(member_names.difference(counters)):
-            self._state.note_possible_write(name)
+            self._state.record_possible_write(name)
             member = VariableRef(
                 symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
                 getter=partial(static_attribute, tracker, (name,)),
@@ -243,7 +256,7 @@ class ReferenceResolver:
                 self._add_service_setting(globals_in(module), name, context)
 
     def _add_service_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
-        """Add one global of a library to the key if the user seems to have set it.
+        """Add a library's setting, such as ``openai.base_url``, to the key if the user has set it.
 
         On first use, a library may replace a None by an empty value, or by a secret from the
         environment. That must not change the key, so such values are left out, as None is.
@@ -251,11 +264,17 @@ class ReferenceResolver:
         value: Any = namespace.get(name)
         self._guards.expect(partial(namespace.get, name), value)
 
-        if type(value) in (dict, str) and not value:
-            self._guards.watch_contents(value)
-        elif type(value) is str and is_secret(name, value) and value in os.environ.values():
+        is_empty = type(value) in (dict, str) and not value
+        if is_empty:
+            self._guards.watch_contents(value)  # the user may fill it later
+            return
+
+        if type(value) is str and is_secret(name, value) and value in os.environ.values():
             self._findings.secrets[f"{module_name(namespace)}.{name}"] = value
-        elif value is not None and not callable(value) and not globals_in(value):
+            return
+
+        is_code_or_module = callable(value) or bool(globals_in(value))
+        if value is not None and not is_code_or_module:
             self.add_whole_global(namespace, name, context)
 
 

@@ -71,7 +71,7 @@ class WalkState:
     def is_in_large_package(self, definition: Any) -> bool:
         return user_package_of(definition) in self.origin.large_packages
 
-    def note_possible_write(self, name: str) -> None:
+    def record_possible_write(self, name: str) -> None:
         """Record that the current definition may change a variable of this name."""
         self.findings.writes.writers[name].add(self.current_symbol)
 

@@ -66,8 +66,8 @@ class VariableHasher:
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
-        is_covered = self._hashed_routes.get(symbol) in (routes, WHOLE)
-        if not is_covered:
+        already_hashed = self._hashed_routes.get(symbol)
+        if already_hashed not in (routes, WHOLE):
             self._hashed_routes[symbol] = routes
             hash_variable = partial(self._hash_parts, symbol, variable, routes)
             self.record(symbol, hash_variable, variable.context)
@@ -83,11 +83,13 @@ class VariableHasher:
     def record(
         self, symbol: Symbol, hash_variable: Callable[[], HashedVariable], context: Context
     ) -> HashedVariable:
-        """Call ``hash_variable``, and store its result and the position of the guards it adds."""
+        """Hash a variable by calling ``hash_variable``, and store the result under ``symbol``."""
         findings = self._findings
-        guards_start = findings.guards.position()
+
+        # Hashing adds checks for later changes. Remember which of them belong to this variable.
+        first_check = findings.guards.position()
         variable = hash_variable()
-        findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
+        findings.guard_ranges[symbol] = GuardRange(first_check, findings.guards.position())
 
         variable = self._revert_own_change(symbol, variable, context)
         findings.variables[symbol] = variable
@@ -96,7 +98,10 @@ class VariableHasher:
         return variable
 
     def follow(self, symbol: Symbol, context: Context, *, is_log: bool = False) -> None:
-        """Queue the definitions in a hashed variable, and add its files to the key."""
+        """Queue the functions and classes in a hashed variable, and add its files to the key.
+
+        With ``is_log``, the code only appends to those files, so they are not inputs.
+        """
         state = self._state
         variable = self._findings.variables[symbol]
         if not is_log:
@@ -104,9 +109,11 @@ class VariableHasher:
 
         for definition_symbol, definition in sorted(variable.definitions.items()):
             state.queue.append(QueuedDefinition(definition_symbol, definition, context))
-            if definition is state.origin.root and symbol != ROOT_LABEL:
-                # The function is recursive, so its parameters may have values other than the
-                # arguments in the key.
+
+            is_recursive = definition is state.origin.root and symbol != ROOT_LABEL
+            if is_recursive:
+                # The cached function may call itself with other arguments. So ``rates[country]``
+                # may read any item, and not only the one that the outer call selects.
                 state.index_parameters = frozenset()
 
     def release_objects(self) -> None:
@@ -175,7 +182,7 @@ class VariableHasher:
             definitions=description.definitions,
             paths=description.paths,
             has_tensors=description.has_tensors,
-            is_mutable=description.is_volatile or not description.guards.is_empty,
+            is_mutable=description.needs_rehashing or not description.guards.is_empty,
             contents={} if selection else outline_value(value),
         )
 
@@ -211,14 +218,16 @@ class VariableHasher:
         hints.variable_strings.update(strings)
         hints.strings.update(text for _, text in strings)
 
-        if hashed.selection is None:
+        selection = hashed.selection  # the part that the code reads, or None for the whole variable
+        may_be_large = hashed.description.needs_rehashing or hashed.description.has_constant
+        if selection is None:
             hints.getters.append(hashed.getter)
-        elif hashed.description.is_volatile or hashed.description.has_constant:
+        elif may_be_large:
             # Look the values up again when needed, to avoid keeping a large array alive.
-            reselect = hashed.selection.repeat
-            hints.getters.append(lambda: reselect().values)
+            select_again = selection.repeat
+            hints.getters.append(lambda: select_again().values)
         else:
-            hints.getters.append(hashed.selection.values.copy)
+            hints.getters.append(selection.values.copy)
 
     def _warn_if_incomplete(
         self,
@@ -238,10 +247,12 @@ class VariableHasher:
             warning = messages.partly_hashed(symbol, name, description.omission_reason)
             is_default_argument = variable_id.owner == id(self._state.cached_function)
             if is_default_argument:
+                # This warning is shown only for the calls that use the default.
                 warnings.unhashable_defaults[name] = warning
             elif context.if_unhashable is IfUnhashable.WARN:
                 warnings.general.append(warning)
         elif description.has_store and context.tracking.depends_on is None:
+            # The variable holds a database client, and the hash cannot cover the data behind it.
             warnings.general.append(messages.unnoticed_store(symbol, name))
 
     # --- variables that the cached function has changed -----------------------------------------
@@ -249,9 +260,9 @@ class VariableHasher:
     def _revert_own_change(
         self, symbol: Symbol, variable: HashedVariable, context: Context
     ) -> HashedVariable:
-        """Return a variable as it was before the cached function changed it, if it has done so.
+        """Return a variable's hash from before the cached function changed it, if it has done so.
 
-        This keeps the function's own side effects from changing its key.
+        Otherwise a function that fills a global memo would change its own key with each call.
         """
         change = latest_own_change(variable.id)
         if change is None or change.digest_after != variable.fingerprint.digest:
@@ -259,12 +270,14 @@ class VariableHasher:
 
         self._findings.writes.changes.append(change)
         if variable.id not in self._reverted:
-            return variable
+            return variable  # the change may be another cached function's, and so a real input
 
         self._findings.writes.loads += change.loads
-        # Lazy loading is harmless, and so is a change of a library's internal state.
-        if not change.loads and context.if_unhashable is not IfUnhashable.IGNORE:
+        is_lazy_load = bool(change.loads)
+        is_library_state = context.if_unhashable is IfUnhashable.IGNORE
+        if not is_lazy_load and not is_library_state:
             self._warn_of_own_change(symbol, variable, change)
+
         return change.before._replace(value_id=variable.value_id, contents=variable.contents)
 
     def _warn_of_own_change(

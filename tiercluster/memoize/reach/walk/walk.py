@@ -76,19 +76,21 @@ class Walk:
         return len(self._references.script_namespaces) > 1
 
     def run(self) -> None:
-        """Fill in the findings.
+        """Search for the code and variables, and store their hashes in the findings.
 
         Raises:
-            PackageTooLarge: The walk must be repeated, without analyzing some package.
+            PackageTooLarge: The search must be repeated, without analyzing some package.
             UnhashableVariable: A closure variable cannot be hashed.
         """
         findings = self._findings
         origin = findings.origin
         findings.names.possible_attributes.update(origin.tracking.introspected)
         if origin.sibling:
+            # Skip the globals of large packages that another search has hashed for the same key.
             findings.summarized.update(origin.sibling.summarized)
 
         if origin.lookup:
+            # Only one item, such as ``documents[3]``, is to be hashed.
             self._hash_lookup(origin.lookup)
         else:
             self._walk_from_root()
@@ -102,9 +104,8 @@ class Walk:
         self._variables.add(lookup.variable.ref, lookup.variable.routes)
 
     def _walk_from_root(self) -> None:
-        """Hash everything that the root refers to, and then whatever a call's arguments add."""
-        findings = self._findings
-        origin = findings.origin
+        """Hash the function at which the search starts, and everything that it refers to."""
+        origin = self._findings.origin
         context = Context(IfUnhashable.RAISE, origin.tracking)
         self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
         self._functions.add_code_in_options("the decorator", context, owner=None)
@@ -112,16 +113,27 @@ class Walk:
 
         if origin.extension is None:
             self._large_packages.finish()
-            return
+        else:
+            self._finish_with_extension(origin.extension)
 
-        # Each call checks the unextended reach anyway. If nothing has changed since that was built,
-        # the guards up to this point need not be checked twice.
-        is_base_unchanged = findings.symbols == origin.extension.base_symbols
-        start = findings.guards.position() if is_base_unchanged else GuardPosition()
-        self._add_extension(origin.extension)
+    def _finish_with_extension(self, extension: Extension) -> None:
+        """Add the code and variables that one call's arguments select, and end the search.
+
+        The checks for changes of these additions are stored separately, as ``extension_guards``.
+        """
+        findings = self._findings
+        if findings.symbols == extension.base_symbols:
+            # What was found so far is the function's usual state, which each call checks anyway.
+            first_check = findings.guards.position()
+        else:
+            # That state has changed in the meantime, so keep all checks from the very first.
+            first_check = GuardPosition()
+
+        self._add_extension(extension)
         self._large_packages.finish()
-        added_guards = GuardRange(start, findings.guards.position())
-        findings.extension_guards = findings.guards.subset(added_guards)
+
+        added_checks = GuardRange(first_check, findings.guards.position())
+        findings.extension_guards = findings.guards.subset(added_checks)
 
     def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
@@ -178,11 +190,11 @@ class Walk:
         if isinstance(definition, type):
             return self._classes.analyze(symbol, definition, context.warning_if_unhashable())
         if type(definition) is LRU_CACHE_WRAPPER:
-            self._note_memoized_helper(definition, context)
+            self._record_memoized_helper(definition, context)
             return None  # the function inside it is queued separately
         return self._analyze_module(definition, context)
 
-    def _note_memoized_helper(self, helper: Any, context: Context) -> None:
+    def _record_memoized_helper(self, helper: Any, context: Context) -> None:
         """Record a function under `functools.cache`, whose cached values may become outdated."""
         if self._state.is_in_large_package(innermost(helper)):
             return
