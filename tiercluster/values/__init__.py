@@ -1,1 +1,1 @@
-"""How keys and values become bytes, and how a reader checks them. No sockets."""
+"""Converts keys and values to bytes and back, without doing any network I/O."""

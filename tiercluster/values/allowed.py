@@ -1,8 +1,8 @@
-"""What a stored value may contain: lengths of texts, attributes of objects, and keys.
+"""Safety checks on the strings, attributes and dict keys in values that come from the cache.
 
-Anyone who may write a key chooses the bytes that other clients decode. The writer and the reader
-call the same checks, so a value that cannot be read is not stored. Each check raises ValueError or
-TypeError. The reasons: docs/design/values.md#the-safe-codec.
+Anyone who may write to the cache chooses the bytes that other clients decode. The writer runs the
+same checks as the reader, so a value that could not be read is not stored in the first place. Each
+check raises ValueError or TypeError. See docs/design/values.md#the-safe-codec for the reasons.
 """
 
 from __future__ import annotations
@@ -27,122 +27,168 @@ from uuid import UUID
 
 from .classes import MAX_CLASSES, attributes, definitions, derives_from, module_of
 
-MODEL: Final = "pydantic.main:BaseModel"
-URL: Final = "pydantic.networks:AnyUrl"
-LEAVES: Final[frozenset[type]] = frozenset((str, bytes, int, float, bool, type(None)))
+PYDANTIC_MODEL: Final = "pydantic.main:BaseModel"
+PYDANTIC_URL: Final = "pydantic.networks:AnyUrl"
+PRIMITIVE_TYPES: Final[frozenset[type]] = frozenset((str, bytes, int, float, bool, type(None)))
+_STR_TYPE: frozenset[type] = frozenset((str,))
 
 
-def are_leaves(items: Iterable[Any]) -> bool:
-    return LEAVES.issuperset(map(type, items))
+def are_primitives(items: Iterable[Any]) -> bool:
+    """Return whether every item is a string, bytes, an int, a float, a bool or None."""
+    return PRIMITIVE_TYPES.issuperset(map(type, items))
 
 
-def require_type(kind: type, component: Any) -> Any:
-    """Return the decoded component, raising ValueError unless its type is exactly ``kind``.
+def are_strings(items: Iterable[Any]) -> bool:
+    """Return whether every item is a `str`, and not an instance of a subclass."""
+    return _STR_TYPE.issuperset(map(type, items))
 
-    A hostile writer may have put a range of 2**60 numbers where a list is expected.
+
+def require_type(cls: type, value: Any) -> Any:
+    """Return a decoded value, raising ValueError unless its type is exactly ``cls``.
+
+    An attacker may have put, for example, a range of 2**60 numbers where a list is expected.
     """
-    if type(component) is not kind:
-        raise ValueError(f"expected {kind.__name__}, found {type(component).__name__}")
-    return component
+    if type(value) is not cls:
+        raise ValueError(f"expected {cls.__name__}, found {type(value).__name__}")
+    return value
 
 
-# --- Texts ----------------------------------------------------------------------------------------
+# --- Strings that are parsed ----------------------------------------------------------------------
 
-MAX_NAME_CHARS: Final = 1024  # of a class, a time zone, a date or an IP address
-MAX_TEXT_CHARS: Final = 32 * 1024  # of a Decimal, a path or a URL
+MAX_NAME_CHARS: Final = 1024  # for the name of a class or a time zone, a date or an IP address
+MAX_TEXT_CHARS: Final = 32 * 1024  # for a Decimal, a path or a URL
+
+# Matches "M8[s/0]", but not "km/h".
+_DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/(?![A-Za-z])")
 
 
 def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
-    """Return a string that is about to be parsed; ValueError if it is no `str` or is too long.
+    """Return a string that is about to be parsed, after checking its type and length.
 
     Strings that are only data have no such limit.
+
+    Raises:
+        ValueError: The value is not a `str`, or is too long.
     """
     if type(text) is str and len(text) <= max_chars:
         return text
-    start = require_type(str, text)[:30]
-    raise ValueError(f"{start!r}... has more than {max_chars} characters; store it as a string")
 
-
-_DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/(?![A-Za-z])")  # not km/h
+    excerpt = require_type(str, text)[:30]
+    raise ValueError(f"{excerpt!r}... has more than {max_chars} characters; store it as a string")
 
 
 def check_dtype_names(text: str) -> None:
-    """Raise ValueError if the text names a numpy time dtype with a divided unit.
+    """Raise ValueError if the text names a NumPy time dtype with a divided unit.
 
-    Use this for any text in which a library will look for a dtype when the value is converted or
-    saved. numpy's parser kills the process if the unit is divided by zero: ``M8[s/0]``.
+    NumPy's parser kills the process if the unit is divided by zero, as in ``M8[s/0]``. Use this for
+    any text in which a library will look for a dtype when the value is converted or saved.
     """
-    if found := _DIVIDED_UNIT.search(text):
-        raise ValueError(f"the dtype {found[0]!r:.100}... divides its unit; name a whole unit")
+    match = _DIVIDED_UNIT.search(text)
+    if match:
+        raise ValueError(f"the dtype {match[0]!r:.100}... divides its unit; name a whole unit")
 
 
 # --- Attributes -----------------------------------------------------------------------------------
 
-States = Sequence[dict[str, Any]]  # one dict of attributes per object
-
-_TEXT: frozenset[type] = frozenset((str,))
-_FIELDS_SET = "__pydantic_fields_set__"
-_EXTRA = "__pydantic_extra__"
-_PRIVATE = "__pydantic_private__"
+_PYDANTIC_FIELDS_SET = "__pydantic_fields_set__"
+_PYDANTIC_EXTRA = "__pydantic_extra__"
+_PYDANTIC_PRIVATE = "__pydantic_private__"
 
 
-def are_strings(items: Iterable[Any]) -> bool:
-    return _TEXT.issuperset(map(type, items))
+class AttributeChecker:
+    """Decides which attributes a stored instance of one class may have.
 
+    These are allowed:
 
-def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], None]:
-    """Return a function that raises ValueError if objects of this class have unsafe attributes.
-
-    The function allows:
-
-    - the fields, slots and cached properties of the class, and a field's name after an underscore,
-      where descriptors keep their values;
+    - the fields, slots and cached properties of the class;
+    - a field's name after an underscore, which is where descriptors keep their values;
     - names that the methods of the class assign, unless they would hide a method or a property;
     - public names that the class does not define.
 
-    Special names, such as ``__array_interface__``, are never allowed: Python and its libraries
-    follow them as instructions. The exception is the state of a pydantic model, checked below.
+    Special names, such as ``__array_interface__``, are never allowed, because Python and its
+    libraries act on them. The only exception is the internal state of a pydantic model.
     """
-    defined = definitions(kind)
-    is_model = derives_from(kind, MODEL)
-    stores = [name for name, definition in defined.items() if _is_storage(definition)]
-    assigned = [*_assigned_names(kind), *(f"_{name}" for name in fields)]
-    own = [*fields, *stores, *(name for name in assigned if not _is_code(defined.get(name)))]
-    known = {name for name in own if not is_special(name)}
-    known.update((_FIELDS_SET, _EXTRA, _PRIVATE) if is_model else ())
 
-    def check(states: States) -> None:
-        for name in filterfalse(known.__contains__, chain.from_iterable(states)):
-            if require_type(str, name).startswith("_") or name in defined:
-                raise _not_allowed(kind, name)
-        if is_model:
-            _check_models(kind, states)
+    def __init__(self, cls: type, fields: Collection[str]) -> None:
+        self._class = cls
+        self._class_members = definitions(cls)
+        self._is_pydantic_model = derives_from(cls, PYDANTIC_MODEL)
+        self._expected_names = self._find_expected_names(fields)
 
-    return check
+    def _find_expected_names(self, fields: Collection[str]) -> set[str]:
+        """Return the attribute names that the class itself gives to its instances."""
+        names = set(fields)
+        for name, member in self._class_members.items():
+            if _is_slot_or_cached_property(member):
+                names.add(name)
+
+        backing_names = [f"_{field}" for field in fields]  # where descriptors keep their values
+        for name in [*_names_assigned_by_methods(self._class), *backing_names]:
+            # A stored attribute must never replace one of the class's methods.
+            if not _is_callable_or_descriptor(self._class_members.get(name)):
+                names.add(name)
+
+        names = {name for name in names if not is_special(name)}
+        if self._is_pydantic_model:
+            names.update((_PYDANTIC_FIELDS_SET, _PYDANTIC_EXTRA, _PYDANTIC_PRIVATE))
+        return names
+
+    def check(self, states: Sequence[dict[str, Any]]) -> None:
+        """Raise ValueError if any instance has an attribute that is not allowed.
+
+        Args:
+            states: One dict of attributes for each instance.
+        """
+        # Hot path: there may be millions of names, so the expected ones are skipped in C.
+        all_names = chain.from_iterable(states)
+        unexpected_names = filterfalse(self._expected_names.__contains__, all_names)
+        for name in unexpected_names:
+            require_type(str, name)
+            if name.startswith("_") or name in self._class_members:
+                raise _forbidden_attribute_error(self._class, name)
+
+        if self._is_pydantic_model:
+            _check_pydantic_fields_set(self._class, states)
+            _check_pydantic_extra_and_private(self._class, states)
 
 
-def _check_models(kind: Any, states: States) -> None:
-    """Validate pydantic's internal state, whose extra and private items act as attributes."""
-    given = [require_type(set, values[_FIELDS_SET]) for values in states if _FIELDS_SET in values]
-    if not are_strings(chain.from_iterable(given)):
-        raise _not_allowed(kind, _FIELDS_SET)
-    for values in states:
-        if (extra := values.get(_EXTRA)) is not None:
-            for name in require_type(dict, extra):
-                if is_special(require_type(str, name)) or kind.model_config.get("extra") != "allow":
-                    raise _not_allowed(kind, name)
-        if (private := values.get(_PRIVATE)) is not None:
-            for name in require_type(dict, private):
-                if require_type(str, name) not in kind.__private_attributes__:
-                    raise _not_allowed(kind, name)
+def _check_pydantic_fields_set(model: type, states: Sequence[dict[str, Any]]) -> None:
+    """Raise ValueError unless each instance's ``model_fields_set`` is a set of strings."""
+    name_sets = [
+        require_type(set, state[_PYDANTIC_FIELDS_SET])
+        for state in states
+        if _PYDANTIC_FIELDS_SET in state
+    ]
+    if not are_strings(chain.from_iterable(name_sets)):
+        raise _forbidden_attribute_error(model, _PYDANTIC_FIELDS_SET)
 
 
-def _not_allowed(kind: type, name: str) -> ValueError:
-    dump = "store its model_dump(), or " if derives_from(kind, MODEL) else ""
-    return ValueError(
-        f"the attribute {name!r:.100} is not allowed on {kind.__qualname__}; {dump}make the "
-        "attribute a field with an ordinary name, or delete it"
-    )
+def _check_pydantic_extra_and_private(model: Any, states: Sequence[dict[str, Any]]) -> None:
+    """Raise ValueError if an instance has extra or private attributes that its model forbids.
+
+    pydantic keeps both kinds in dicts of their own, but exposes them as ordinary attributes.
+    """
+    for state in states:
+        extra_attributes = state.get(_PYDANTIC_EXTRA)
+        if extra_attributes is not None:
+            for name in require_type(dict, extra_attributes):
+                require_type(str, name)
+                if is_special(name) or model.model_config.get("extra") != "allow":
+                    raise _forbidden_attribute_error(model, name)
+
+        private_attributes = state.get(_PYDANTIC_PRIVATE)
+        if private_attributes is not None:
+            for name in require_type(dict, private_attributes):
+                require_type(str, name)
+                if name not in model.__private_attributes__:
+                    raise _forbidden_attribute_error(model, name)
+
+
+def _forbidden_attribute_error(cls: type, name: str) -> ValueError:
+    advice = "make the attribute a field with an ordinary name, or delete it"
+    if derives_from(cls, PYDANTIC_MODEL):
+        advice = f"store its model_dump(), or {advice}"
+    return ValueError(f"the attribute {name!r:.100} is not allowed on {cls.__qualname__}; {advice}")
 
 
 def is_special(name: str) -> bool:
@@ -150,71 +196,92 @@ def is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _is_storage(definition: Any) -> bool:
-    kind = type(definition)  # Django and others have a `cached_property` of their own
-    return kind is MemberDescriptorType or kind.__name__ == "cached_property"
+def _is_slot_or_cached_property(member: Any) -> bool:
+    # Compare by name, because Django and others have a `cached_property` of their own.
+    return type(member) is MemberDescriptorType or type(member).__name__ == "cached_property"
 
 
-def _is_code(definition: Any) -> bool:
-    return callable(definition) or "__get__" in definitions(type(definition))
+def _is_callable_or_descriptor(member: Any) -> bool:
+    return callable(member) or "__get__" in definitions(type(member))
 
 
-def _assigned_names(kind: type) -> Iterator[str]:
-    """Yield the attribute names that the class's methods may assign.
+def _names_assigned_by_methods(cls: type) -> Iterator[str]:
+    """Yield the attribute names that the methods of a class and its bases may assign."""
+    for base in cls.__mro__:
+        if module_of(base).startswith("pydantic."):
+            continue  # pydantic's internal attributes are checked separately.
 
-    Besides the names in ``self.name = ...``, these include all string constants, because a frozen
-    class assigns with ``setattr``.
+        for member in vars(base).values():
+            for code in code_objects_of(member):
+                yield from _names_assigned_in(code)
+
+
+def _names_assigned_in(code: CodeType) -> Iterator[str]:
+    """Yield the attribute names that a code object may assign, as in ``self.name = ...``."""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "STORE_ATTR":
+            yield instruction.argval
+
+    # A frozen class assigns with ``object.__setattr__(self, "name", ...)``, so any string constant
+    # could be the name of an attribute.
+    for constant in code.co_consts:
+        if type(constant) is str:
+            yield constant
+
+
+def code_objects_of(method: Any) -> Iterator[CodeType]:
+    """Yield the code objects of a method, looking inside decorators and properties.
+
+    This includes the code of nested functions. Anything that is not a method yields nothing.
     """
-    for base in kind.__mro__:
-        if not module_of(base).startswith("pydantic."):
-            for code in chain.from_iterable(map(code_objects_of, vars(base).values())):
-                steps = dis.get_instructions(code)
-                yield from (step.argval for step in steps if step.opname == "STORE_ATTR")
-                yield from (constant for constant in code.co_consts if type(constant) is str)
-
-
-def code_objects_of(definition: Any) -> Iterator[CodeType]:
-    """Yield the code objects of a method, looking inside decorators and properties."""
-    left = [definition]
-    seen = set()
-    while left:
-        if id(item := left.pop()) in seen:
+    pending = [method]
+    seen_ids = set()
+    while pending:
+        item = pending.pop()
+        if id(item) in seen_ids:
             continue
-        seen.add(id(item))
+        seen_ids.add(id(item))
+
         if type(item) is FunctionType:
-            left += (item.__code__, vars(item).get("__wrapped__"))
+            pending.append(item.__code__)
+            pending.append(vars(item).get("__wrapped__"))
         elif type(item) is property:
-            left += (item.fget, item.fset)
+            pending.append(item.fget)
+            pending.append(item.fset)
         elif type(item) in (classmethod, staticmethod):
-            left.append(item.__func__)
+            pending.append(item.__func__)
         elif type(item) is CodeType:
-            left += item.co_consts
+            pending.extend(item.co_consts)  # The code of nested functions is among the constants.
             yield item
 
 
 # --- Keys of dicts and members of sets ------------------------------------------------------------
 
-MAX_EQUAL_HASHES: Final = 256  # ordinary keys have some: hash(-1) == hash(-2)
-# The CPU time for filling one set or dict. Ordinary keys need less than a hundredth of it.
+MAX_EQUAL_HASHES: Final = 256  # Ordinary keys collide too, for example hash(-1) == hash(-2).
+
+# The CPU time allowed for filling one set or dict. Ordinary keys need less than a hundredth of it.
 MAX_FILL_S: Final = 0.1
 MAX_FILL_S_PER_KEY: Final = 10e-6
-_HASH_PASSES = 20  # extra time, as a multiple of the time to hash the keys, which may be large
-_BATCH_KEYS = 256
-_CONVERSION_COST = 8  # in comparisons: a Decimal converts the integer that it is compared with
-_MEMBERS_PER_COMPARISON = 128  # a lookup may probe all of a set: this many cost one comparison
-_SALTED: frozenset[type] = frozenset((str, bytes))  # their hashes differ in each process
-_WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd floats share a hash
+_HASHING_TIME_FACTOR = 20  # Large keys get extra time, in proportion to how long hashing them took.
+_KEYS_PER_BATCH = 256  # The clock is read after each batch.
+_MAX_UNTIMED_KEYS = 4 * _KEYS_PER_BATCH
+
+# Costs are measured in comparisons.
+_DECIMAL_CONVERSION_COST = 8  # A Decimal converts the integer that it is compared with.
+_PROBES_PER_COMPARISON = 128  # In the worst case, a lookup probes every slot of a hash table.
+
+# The hashes of these types differ in each process, so an attacker cannot predict them.
+_RANDOMLY_HASHED_TYPES: frozenset[type] = frozenset((str, bytes))
+# Few values of these types can have the same hash: at most about 200, in the case of floats.
+_RARELY_COLLIDING_TYPES: frozenset[type] = _RANDOMLY_HASHED_TYPES | {bool, float, type(None)}
 
 
-class _Role(Enum):
-    """How objects of a type behave when a dict key that contains them is hashed or compared.
-
-    The role says which other objects are examined too: none, the items, or the attributes.
-    """
+class _KeyKind(Enum):
+    """How an object behaves when a dict key that contains it is hashed or compared."""
 
     SCALAR = auto()  # examines no other object
-    BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
-    OPAQUE = auto()  # like SCALAR, but must not be turned into an array
+    ARRAY_SCALAR = auto()  # a NumPy or pandas scalar, which converts the other operand to an array
+    OPAQUE = auto()  # like SCALAR, but must never be converted to an array
     IDENTITY = auto()  # like OPAQUE, and equal only to itself
     SEQUENCE = auto()  # hashes or compares its items
     SET = auto()
@@ -222,17 +289,17 @@ class _Role(Enum):
     OBJECT = auto()  # hashes or compares its attributes, in the application's code
 
 
-_ROLES: dict[type, _Role] = {
-    **dict.fromkeys((*_WORDS, int, complex, Decimal, Fraction, UUID), _Role.SCALAR),
-    **dict.fromkeys((date, datetime, time, timedelta), _Role.SCALAR),
-    **dict.fromkeys((tuple, list), _Role.SEQUENCE),
-    **dict.fromkeys((set, frozenset), _Role.SET),
-    **dict.fromkeys((dict, OrderedDict, Counter, defaultdict), _Role.DICT),
-    range: _Role.OPAQUE,
+_STANDARD_KEY_KINDS: dict[type, _KeyKind] = {
+    **dict.fromkeys(_RARELY_COLLIDING_TYPES, _KeyKind.SCALAR),
+    **dict.fromkeys((int, complex, Decimal, Fraction, UUID), _KeyKind.SCALAR),
+    **dict.fromkeys((date, datetime, time, timedelta), _KeyKind.SCALAR),
+    **dict.fromkeys((tuple, list), _KeyKind.SEQUENCE),
+    **dict.fromkeys((set, frozenset), _KeyKind.SET),
+    **dict.fromkeys((dict, OrderedDict, Counter, defaultdict), _KeyKind.DICT),
+    range: _KeyKind.OPAQUE,
 }
-_COMPARISON = ("__hash__", "__eq__")
-_OPAQUE = (tzinfo, PurePath, IPv4Address, IPv4Network, IPv6Address, IPv6Network)
-_BROADCASTING = (
+_OPAQUE_CLASSES = (tzinfo, PurePath, IPv4Address, IPv4Network, IPv6Address, IPv6Network)
+_ARRAY_SCALAR_CLASSES = (
     *(f"numpy:{name}" for name in ("bool_", "number", "character", "datetime64")),
     *(f"pandas:{name}" for name in ("Timestamp", "Timedelta", "Period", "Interval")),
     *(f"pandas.api.typing:{name}" for name in ("NAType", "NaTType")),
@@ -242,163 +309,247 @@ _BROADCASTING = (
 def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
     """Check that untrusted keys are safe to put into one set or dict, and return them.
 
-    No key is hashed before its type is known to be allowed, and no keys are compared here.
+    An attacker could otherwise choose keys whose hashes collide, so that filling the dict takes
+    quadratic time. No key is hashed before its type is known to be allowed, and none is compared.
 
     Raises:
         TypeError: A key contains a type that is not allowed.
         ValueError: Too many hashes collide. This may also be raised while iterating over the
             result.
     """
-    kinds = set(map(type, keys))
-    if kinds <= _SALTED:
+    key_types = set(map(type, keys))
+    if key_types <= _RANDOMLY_HASHED_TYPES:
         return keys
-    if kinds <= _WORDS or (kinds == {int} and min(keys) >= -(2**64) and max(keys) <= 2**64):
-        return _timed(keys, 0)
-    _check_types(keys)
-    start_s = thread_time()
+
+    are_small_ints = key_types == {int} and min(keys) >= -(2**64) and max(keys) <= 2**64
+    if are_small_ints or key_types <= _RARELY_COLLIDING_TYPES:
+        return _with_time_limit(keys)
+
+    _check_key_types(keys)
+
+    started_at = thread_time()
     hashes = list(map(hash, keys))
-    hashing_s = thread_time() - start_s
-    if len(set(_timed(hashes, 0))) < len(hashes):
-        counts = Counter(_timed(hashes, 0))
-        colliding = [key for key, hashed in zip(keys, hashes, strict=True) if counts[hashed] > 1]
-        repeats = max(counts.values())
-        for items in _by_position(colliding):
-            _check_comparisons(items, repeats)
-    return _timed(keys, hashing_s)
+    hashing_s = thread_time() - started_at
+
+    _check_collisions(keys, hashes)
+    return _with_time_limit(keys, extra_s=_HASHING_TIME_FACTOR * hashing_s)
 
 
 def is_scalar(kind: type) -> bool:
-    """Whether this is a supported type whose objects contain no other values."""
+    """Return whether this is a supported type whose objects contain no other values."""
     try:
-        return _role(kind) in (_Role.SCALAR, _Role.BROADCASTING, _Role.OPAQUE)
+        return _classify(kind) in (_KeyKind.SCALAR, _KeyKind.ARRAY_SCALAR, _KeyKind.OPAQUE)
     except TypeError:
         return False
 
 
 @lru_cache(MAX_CLASSES)
-def _role(kind: type) -> _Role:
-    if kind in _ROLES:
-        return _ROLES[kind]
-    if issubclass(kind, Enum):
-        return _Role.SCALAR
-    if any(derives_from(kind, name) for name in _BROADCASTING):
-        return _Role.BROADCASTING
-    if issubclass(kind, _OPAQUE) or derives_from(kind, URL):
-        return _Role.OPAQUE
-    if issubclass(kind, tuple):
-        return _Role.SEQUENCE
-    if is_dataclass(kind) or derives_from(kind, MODEL):
-        by_identity = all(definitions(kind)[name] is vars(object)[name] for name in _COMPARISON)
-        return _Role.IDENTITY if by_identity else _Role.OBJECT
+def _classify(cls: type) -> _KeyKind:
+    """Return how instances of a class are hashed and compared when they are part of a dict key.
+
+    Raises:
+        TypeError: The class is not allowed in a key.
+    """
+    if cls in _STANDARD_KEY_KINDS:
+        return _STANDARD_KEY_KINDS[cls]
+    if issubclass(cls, Enum):
+        return _KeyKind.SCALAR
+    if any(derives_from(cls, name) for name in _ARRAY_SCALAR_CLASSES):
+        return _KeyKind.ARRAY_SCALAR
+    if issubclass(cls, _OPAQUE_CLASSES) or derives_from(cls, PYDANTIC_URL):
+        return _KeyKind.OPAQUE
+    if issubclass(cls, tuple):
+        return _KeyKind.SEQUENCE
+    if is_dataclass(cls) or derives_from(cls, PYDANTIC_MODEL):
+        return _KeyKind.IDENTITY if _compares_by_identity(cls) else _KeyKind.OBJECT
+
     raise TypeError(
-        f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
+        f"{cls.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
         "values there, or pass serializer='pickle' to the client"
     )
 
 
-# The keys of an inner set or dict have had a check of their own.
-_UNCHECKED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
-    _Role.SEQUENCE: lambda item: tuple.__iter__(item) if type(item) is not list else item,
-    _Role.DICT: dict.values,
-    _Role.OBJECT: lambda item: attributes(item).values(),
+def _compares_by_identity(cls: type) -> bool:
+    members = definitions(cls)
+    return all(members[name] is vars(object)[name] for name in ("__hash__", "__eq__"))
+
+
+def _sequence_items(sequence: Any) -> Iterable[Any]:
+    if type(sequence) is list:
+        return sequence
+    return tuple.__iter__(sequence)  # A named tuple may override ``__iter__``.
+
+
+_ChildGetters = Mapping[_KeyKind, Callable[[Any], Iterable[Any]]]
+
+# The keys of an inner set or dict are left out, because they have had a check of their own.
+_UNCHECKED_CHILDREN: _ChildGetters = {
+    _KeyKind.SEQUENCE: _sequence_items,
+    _KeyKind.DICT: dict.values,
+    _KeyKind.OBJECT: lambda item: attributes(item).values(),
 }
-_COMPARED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
-    **_UNCHECKED,
-    _Role.SET: iter,
-    _Role.DICT: lambda item: chain(item, item.values()),
+_COMPARED_CHILDREN: _ChildGetters = {
+    **_UNCHECKED_CHILDREN,
+    _KeyKind.SET: iter,
+    _KeyKind.DICT: lambda item: chain(item.keys(), item.values()),
 }
 
 
-def _levels(
-    items: Sequence[Any], inner: Mapping[_Role, Callable[[Any], Iterable[Any]]]
-) -> Iterator[tuple[Sequence[Any], dict[type, _Role]]]:
-    """Walk nested items breadth-first, and yield each level's items and the roles of their types.
+def _walk_levels(
+    items: Sequence[Any], child_getters: _ChildGetters
+) -> Iterator[tuple[Sequence[Any], dict[type, _KeyKind]]]:
+    """Walk nested containers breadth-first, and yield all the items of one depth at a time.
 
-    A role says how a type is hashed and compared. ``inner`` maps each role to descend into to a
-    function that returns an item's children.
+    Args:
+        items: The outermost objects.
+        child_getters: For each kind of container to descend into, a function that returns the
+            children of such a container.
+
+    Yields:
+        The items at one depth, and the classification of each type that occurs among them.
+
+    Raises:
+        TypeError: An item has a type that is not allowed in a key.
     """
     while items:
-        roles = {kind: _role(kind) for kind in set(map(type, items))}
-        yield items, roles
-        opens = {kind: inner[role] for kind, role in roles.items() if role in inner}
-        items = [
-            child for item in items if type(item) in opens for child in opens[type(item)](item)
-        ]
+        item_types = set(map(type, items))
+        kind_by_type = {cls: _classify(cls) for cls in item_types}
+        yield items, kind_by_type
+
+        getter_by_type = {
+            cls: child_getters[kind] for cls, kind in kind_by_type.items() if kind in child_getters
+        }
+        children: list[Any] = []
+        for item in items:
+            if type(item) in getter_by_type:
+                get_children = getter_by_type[type(item)]
+                children.extend(get_children(item))
+        items = children
 
 
-def _check_types(keys: Sequence[Any]) -> None:
-    for depth, (_, roles) in enumerate(_levels(keys, _UNCHECKED)):
-        if depth and range in roles:  # an application's ``__hash__`` might iterate over it
+def _check_key_types(keys: Sequence[Any]) -> None:
+    """Raise TypeError if the keys contain, at any depth, a type that is not safe to hash."""
+    levels = _walk_levels(keys, _UNCHECKED_CHILDREN)
+    for depth, (_, kind_by_type) in enumerate(levels):
+        # The ``__hash__`` of an application's class might iterate over a huge range inside it.
+        if depth > 0 and range in kind_by_type:
             raise TypeError("a range is not allowed within a key, a member or a label; use a tuple")
 
 
-def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
-    """Yield groups of items that may be compared with each other when these keys collide.
+def _check_collisions(keys: Sequence[Any], hashes: list[int]) -> None:
+    """Raise ValueError if keys with equal hashes would be unsafe or too slow to compare."""
+    # The attacker has chosen the hashes too, so even counting them needs a time limit.
+    distinct_hashes = set(_with_time_limit(hashes))
+    if len(distinct_hashes) == len(hashes):
+        return
 
-    Plain tuples are compared position by position, so the items at each position form a group.
+    hash_counts = Counter(_with_time_limit(hashes))
+    colliding_keys = [
+        key for key, key_hash in zip(keys, hashes, strict=True) if hash_counts[key_hash] > 1
+    ]
+    comparisons_per_key = max(hash_counts.values())
+    for group in _comparison_groups(colliding_keys):
+        _check_comparison_cost(group, comparisons_per_key)
+
+
+def _comparison_groups(keys: list[Any]) -> Iterator[list[Any]]:
+    """Yield the groups of objects that may be compared with each other when these keys collide.
+
+    Tuples are compared position by position. So the keys ``(1, "a")`` and ``(2, "b")`` give the
+    groups ``[1, 2]`` and ``["a", "b"]``. Keys that are not all tuples form a single group.
     """
-    groups = [keys]
-    while groups:
-        group = groups.pop()
-        positions = defaultdict(list)
-        if all(type(item) is tuple for item in group):
-            for at, item in chain.from_iterable(map(enumerate, group)):
-                positions[at].append(item)
-        groups += positions.values()
-        if not positions:
+    pending = [keys]
+    while pending:
+        group = pending.pop()
+
+        items_by_position = defaultdict(list)
+        if all(type(member) is tuple for member in group):
+            for member in group:
+                for position, item in enumerate(member):
+                    items_by_position[position].append(item)
+
+        if items_by_position:
+            pending.extend(items_by_position.values())  # They may be tuples in turn.
+        else:
             yield group
 
 
-def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
-    """Raise ValueError if comparing these keys with equal hashes could be too expensive.
+def _check_comparison_cost(colliding_keys: Sequence[Any], comparisons_per_key: int) -> None:
+    """Raise ValueError if comparing keys that have equal hashes could be unsafe or too slow.
 
-    ``repeats`` is how often one key is compared. It multiplies with each level of nesting, because
-    comparing two inner sets looks up all their members.
+    The cost multiplies with each level of nesting, because comparing two inner sets looks up all
+    of their members, which may collide in turn.
     """
-    for items, roles in _levels(colliding, _COMPARED):
-        found = set(roles.values())
-        if _Role.BROADCASTING in found and not found <= {_Role.BROADCASTING, _Role.SCALAR}:
-            raise ValueError(
-                "keys or members with equal hashes mix scalars of numpy or pandas with other "
-                "objects; convert the scalars to Python's types"
-            )
-        tables = (item for item in items if roles[type(item)] in (_Role.SET, _Role.DICT))
-        repeats *= max(map(_lookup_cost, tables), default=1)
-        if Decimal in roles and (int in roles or Fraction in roles):
-            repeats *= _CONVERSION_COST
-        if repeats > MAX_EQUAL_HASHES:
-            raise _too_many_collisions()
+    cost = comparisons_per_key
+    for items, kind_by_type in _walk_levels(colliding_keys, _COMPARED_CHILDREN):
+        _check_array_scalars(set(kind_by_type.values()))
+
+        hash_tables = [
+            item for item in items if kind_by_type[type(item)] in (_KeyKind.SET, _KeyKind.DICT)
+        ]
+        if hash_tables:
+            cost *= max(_lookup_cost(table) for table in hash_tables)
+
+        # A Decimal first converts the int or Fraction that it is compared with.
+        if Decimal in kind_by_type and (int in kind_by_type or Fraction in kind_by_type):
+            cost *= _DECIMAL_CONVERSION_COST
+
+        if cost > MAX_EQUAL_HASHES:
+            raise _too_many_collisions_error()
 
 
-def _lookup_cost(keys: Collection[Any]) -> int:
-    """Return the worst-case cost of one lookup in this set or dict, in comparisons."""
-    equal_hashes = max(Counter(_timed(list(map(hash, keys)), 0)).values(), default=1)
-    return equal_hashes + len(keys) // _MEMBERS_PER_COMPARISON
+def _check_array_scalars(kinds: set[_KeyKind]) -> None:
+    """Raise ValueError if a NumPy or pandas scalar could be compared with a non-scalar.
+
+    The comparison would convert the other object to an array, which an attacker could exploit.
+    """
+    has_only_scalars = kinds <= {_KeyKind.ARRAY_SCALAR, _KeyKind.SCALAR}
+    if _KeyKind.ARRAY_SCALAR in kinds and not has_only_scalars:
+        raise ValueError(
+            "keys or members with equal hashes mix scalars of numpy or pandas with other "
+            "objects; convert the scalars to Python's types"
+        )
 
 
-def _timed(keys: Sequence[Any], hashing_s: float) -> Iterable[Any]:
+def _lookup_cost(table: Collection[Any]) -> int:
+    """Return the worst-case cost of one lookup in a set or dict, measured in comparisons."""
+    hashes = list(map(hash, table))
+    hash_counts = Counter(_with_time_limit(hashes))
+    most_collisions = max(hash_counts.values(), default=1)
+    return most_collisions + len(table) // _PROBES_PER_COMPARISON
+
+
+def _with_time_limit(keys: Sequence[Any], extra_s: float = 0.0) -> Iterable[Any]:
     """Wrap the keys in an iterable that raises ValueError if its consumer uses too much CPU time.
 
     Numbers with different hashes can still be chosen to probe the same slots of Python's hash
     table, and only timing reveals that.
     """
-    if len(keys) <= 4 * _BATCH_KEYS:
+    if len(keys) <= _MAX_UNTIMED_KEYS:
         return keys
-    allowed_s = MAX_FILL_S + MAX_FILL_S_PER_KEY * len(keys) + _HASH_PASSES * hashing_s
-    return chain.from_iterable(_batches(keys, allowed_s))
+
+    limit_s = MAX_FILL_S + MAX_FILL_S_PER_KEY * len(keys) + extra_s
+    return chain.from_iterable(_timed_batches(keys, limit_s))
 
 
-def _batches(keys: Sequence[Any], allowed_s: float) -> Iterator[Sequence[Any]]:
-    start_s = last_s = thread_time()
-    longest_s = 0.0  # the slowest batch is not counted: the garbage collector may have run
-    for at in range(0, len(keys), _BATCH_KEYS):
-        yield keys[at : at + _BATCH_KEYS]
-        now_s = thread_time()
-        longest_s = max(longest_s, now_s - last_s)
-        last_s = now_s
-        if now_s - start_s - longest_s > allowed_s:
-            raise _too_many_collisions()
+def _timed_batches(keys: Sequence[Any], limit_s: float) -> Iterator[Sequence[Any]]:
+    """Yield the keys in batches, raising ValueError once the consumer has used up its CPU time."""
+    started_at = thread_time()
+    batch_started_at = started_at
+    slowest_batch_s = 0.0
+
+    for start in range(0, len(keys), _KEYS_PER_BATCH):
+        yield keys[start : start + _KEYS_PER_BATCH]
+
+        now = thread_time()
+        slowest_batch_s = max(slowest_batch_s, now - batch_started_at)
+        batch_started_at = now
+
+        # Ignore the slowest batch, because the garbage collector may have run during it.
+        used_s = now - started_at - slowest_batch_s
+        if used_s > limit_s:
+            raise _too_many_collisions_error()
 
 
-def _too_many_collisions() -> ValueError:
+def _too_many_collisions_error() -> ValueError:
     return ValueError("too many keys or members have colliding hashes; store them in a list")

@@ -1,4 +1,4 @@
-"""What can be known of a class and its objects without running its code: names and attributes."""
+"""Looks up classes by name, and reads and sets attributes, without running any code of a class."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import struct
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import compress, repeat
@@ -18,31 +17,38 @@ from weakref import WeakValueDictionary
 
 MAX_CLASSES: Final = 1024  # the size of each cache that is keyed by class
 SCRIPT: Final = "__main__"
-SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
-ALIAS: Final = "__orig_class__"  # the attribute in which ``Box[int]()`` leaves ``Box[int]``
+SCRIPTS: Final = (SCRIPT, "__mp_main__")  # `multiprocessing` gives the script the second name
+ALIAS: Final = "__orig_class__"  # the attribute in which ``Box[int]()`` stores ``Box[int]``
+
+# These descriptors read ``__dict__`` even if a metaclass or a lazy module overrides it.
 _CLASS_DICT = vars(type)["__dict__"]
 _MODULE_DICT = vars(ModuleType)["__dict__"]
+
 # Bits of ``type.__flags__``.
 _MANAGED_DICT = 1 << 4
 _IMMUTABLE_TYPE = 1 << 8
 _HEAP_TYPE = 1 << 9
 _BASE_TYPE = 1 << 10
+
 _POINTER_BYTES = struct.calcsize("P")
-_LABEL = "__tiercluster_class__"  # see `set_script_origin`
-_labeled_here = WeakValueDictionary[int, type]()  # by id
+_ORIGIN_ATTRIBUTE = "__tiercluster_class__"  # see `set_script_origin`
+_original_script_classes = WeakValueDictionary[int, type]()  # by id; those that are not copies
 
 
 class WouldBeLost(TypeError):
     """Storing an object would lose some of its state, even with pickle."""
 
 
+# --- Classes and their names ----------------------------------------------------------------------
+
+
 class Scope(NamedTuple):
     """Where one call of a cached function looks up the user's classes.
 
-    ``__main__`` will not do: in a worker it is another program, and in Streamlit it is the latest
-    run. A worker may also hold several copies of a class (pickled by value) under one name, from
-    different scripts or versions. Likewise, after a module is reloaded, code that has imported a
-    class from it still uses the old class.
+    Looking in ``__main__`` is not enough: in a worker process that is another program, and in
+    Streamlit it is the latest run. A worker may also hold several copies of a class (pickled by
+    value) under one name, from different scripts or versions. Likewise, after a module is reloaded,
+    code that has imported a class from it still uses the old class.
 
     Attributes:
         script: The function's globals; empty unless a script defines the function.
@@ -67,35 +73,54 @@ class Scope(NamedTuple):
 
     @classmethod
     def of_new_call(cls, script: Mapping[str, Any], function_classes: dict[str, type]) -> Scope:
-        return cls(script, {}, function_classes, time.time(), len(sys.modules), set(), {})
+        """Create the scope for a call that begins now, and has not come across any classes yet."""
+        return cls(
+            script=script,
+            call_classes={},
+            function_classes=function_classes,
+            began_at=time.time(),
+            modules_before=len(sys.modules),
+            stored_classes=set(),
+            jars={},
+        )
 
 
 current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
 
 
-def set_script_origin(kind: type, script: str | None) -> None:
-    """Record a script class's name and origin in an attribute, which survives pickling by value."""
-    type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script))
-    _labeled_here[id(kind)] = kind
+def set_script_origin(cls: type, script: str | None) -> None:
+    """Record the name of a class in ``__main__``, and which script defines it, in the class itself.
+
+    The record survives when the class is pickled by value and sent to a worker process.
+    """
+    type.__setattr__(cls, _ORIGIN_ATTRIBUTE, (f"{SCRIPT}:{cls.__qualname__}", script))
+    _original_script_classes[id(cls)] = cls
 
 
-def register_if_copied(kind: type) -> tuple[str, str | None] | None:
-    """Let the running cached call find this class by name, if it arrived pickled by value.
+def register_if_copied(cls: type) -> tuple[str, str | None] | None:
+    """Let the running cached call find this class by name, if the class arrived pickled by value.
+
+    That happens when a script sends its classes to a worker process, where no module holds them.
 
     Returns:
-        The name and script that `set_script_origin` has recorded; None for any other class.
+        The name and script that `set_script_origin` has recorded, or None if the class is not such
+        a copy.
     """
-    label: tuple[str, str | None] | None = vars(kind).get(_LABEL)
-    if label is None or id(kind) in _labeled_here:
+    origin: tuple[str, str | None] | None = vars(cls).get(_ORIGIN_ATTRIBUTE)
+    if origin is None or id(cls) in _original_script_classes:
         return None
-    if (scope := current_scope.get()) is not None:
-        scope.call_classes[label[0]] = scope.function_classes[label[0]] = kind
-    return label
+
+    scope = current_scope.get()
+    if scope is not None:
+        name, _ = origin
+        scope.call_classes[name] = cls
+        scope.function_classes[name] = cls
+    return origin
 
 
-def module_of(thing: Any) -> str:
+def module_of(definition: Any) -> str:
     """Return the module name of a class or function; always ``__main__`` for a script."""
-    module = getattr(thing, "__module__", None) or ""
+    module = getattr(definition, "__module__", None) or ""
     return SCRIPT if module in SCRIPTS else module
 
 
@@ -104,130 +129,217 @@ def package_of(definition: Any) -> str:
     return str(module_of(definition)).partition(".")[0]
 
 
-def named_classes(kinds: Iterable[type]) -> dict[str, type]:
-    """Return the modules' classes by name, with a "+" for each earlier class of the same name."""
-    named: dict[str, type] = {}
-    for kind in kinds:
-        name = f"{module_of(kind)}:{kind.__qualname__}"
-        if module_of(kind) != SCRIPT and class_named(name) is not None:
-            while named.setdefault(name, kind) is not kind:
-                name += "+"
-    return named
+def named_classes(classes: Iterable[type]) -> dict[str, type]:
+    """Give each importable class a unique name, and return the classes by those names.
+
+    After a module is reloaded, several classes may be called ``shop:Order``. The first one keeps
+    that name, the second becomes ``shop:Order+``, and so on.
+    """
+    class_by_name: dict[str, type] = {}
+    for cls in classes:
+        module = module_of(cls)
+        name = f"{module}:{cls.__qualname__}"
+        if module == SCRIPT or class_named(name) is None:
+            continue
+
+        while name in class_by_name and class_by_name[name] is not cls:
+            name += "+"
+        class_by_name[name] = cls
+    return class_by_name
 
 
-def name_of(kind: type) -> str:
-    """Return the class's name as ``module:class``; TypeError if `class_named` cannot find it."""
-    name = f"{module_of(kind)}:{kind.__qualname__}"
-    if label := register_if_copied(kind):
-        return label[0]
-    while class_named(name) is not kind and class_named(f"{name}+") is not None:
+def name_of(cls: type) -> str:
+    """Return the name, in the form ``module:class``, under which `class_named` finds a class.
+
+    Raises:
+        TypeError: The class cannot be found by name, for example because it is local to a function.
+    """
+    origin = register_if_copied(cls)
+    if origin is not None:
+        original_name, _ = origin
+        return original_name
+
+    # If a module was reloaded, each further class of the same name has another "+" appended.
+    name = f"{module_of(cls)}:{cls.__qualname__}"
+    while class_named(name) is not cls and class_named(f"{name}+") is not None:
         name += "+"
-    if class_named(name) is not kind:
-        is_of_script = module_of(kind) == SCRIPT and "<locals>" not in name
-        where = ", in a module that the script imports" if is_of_script else ""
-        raise TypeError(f"{name} cannot be looked up by name; define it at module level{where}")
-    return name
+    if class_named(name) is cls:
+        return name
+
+    advice = "define it at module level"
+    if module_of(cls) == SCRIPT and "<locals>" not in name:
+        advice += ", in a module that the script imports"
+    raise TypeError(f"{name} cannot be looked up by name; {advice}")
 
 
 def class_named(name: str) -> type | None:
-    """Find a loaded class by ``module:class`` without running any code; None if there is none.
+    """Return the loaded class that is called ``module:class``, or None if there is none.
 
-    Only the dicts of modules and classes are searched. Any attribute of a lazy module or of a
-    proxy, even ``__dict__`` or ``__class__``, could run code or import a module.
+    This never imports a module or runs any other code, so the name may come from an attacker.
     """
-    module, _, path = name.partition(":")
-    names = path.split(".")
+    module, _, qualified_name = name.partition(":")
+    path = qualified_name.split(".")
+
+    # A running cached call may use other versions of a class than `sys.modules` has.
     scope = current_scope.get()
-    if scope is not None and module != SCRIPT and name in scope.call_classes:
+    if scope is not None:
+        if module == SCRIPT:
+            script_class = _find_script_class(scope, name, path)
+            if script_class is not None:
+                return script_class
+        elif name in scope.call_classes:
+            return scope.call_classes[name]
+
+    return _follow_path(sys.modules.get(module), path)
+
+
+def _find_script_class(scope: Scope, name: str, path: list[str]) -> type | None:
+    """Look for a class of ``__main__`` in the cached function's globals, then among the copies."""
+    outermost = scope.script.get(path[0])
+    defined_class = _follow_path(outermost, path[1:])
+    if defined_class is not None:
+        return defined_class
+
+    if name in scope.call_classes:
         return scope.call_classes[name]
-    if scope is not None and module == SCRIPT:
-        own = _class_within(scope.script.get(names[0]), names[1:])
-        for kind in (own, scope.call_classes.get(name), scope.function_classes.get(name)):
-            if kind is not None:
-                return kind
-    return _class_within(sys.modules.get(module), names)
+    return scope.function_classes.get(name)
 
 
-def _class_within(found: Any, names: list[str]) -> type | None:
-    for name in names:
-        if issubclass(type(found), type):
-            found = _CLASS_DICT.__get__(found).get(name)
-        elif issubclass(type(found), ModuleType):
-            found = _MODULE_DICT.__get__(found).get(name)
+def _follow_path(start: Any, path: list[str]) -> type | None:
+    """Follow attribute names from a module or a class, and return the class at the end, or None.
+
+    Only the dicts of modules and classes are searched. `getattr` and `isinstance` are avoided,
+    because on a lazy module or a proxy they could run code or import a module.
+    """
+    current = start
+    for name in path:
+        if issubclass(type(current), type):
+            members = _CLASS_DICT.__get__(current)
+        elif issubclass(type(current), ModuleType):
+            members = _MODULE_DICT.__get__(current)
         else:
             return None
-    return found if issubclass(type(found), type) else None
+        current = members.get(name)
+
+    return current if issubclass(type(current), type) else None
 
 
-def definitions(kind: type) -> dict[str, Any]:
+def definitions(cls: type) -> dict[str, Any]:
     """Return all that the class and its bases define, bypassing a metaclass's ``__getattr__``."""
-    return {name: value for base in reversed(kind.__mro__) for name, value in vars(base).items()}
+    return {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
 
 
-def derives_from(kind: type, name: str) -> bool:
+def derives_from(cls: type, name: str) -> bool:
     """Return whether the class derives from ``module:class``, which need not be installed."""
-    return class_named(name) in kind.__mro__
+    return class_named(name) in cls.__mro__
+
+
+# --- Native state ---------------------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
-def native_base(kind: type) -> type:
+def native_base(cls: type) -> type:
     """Return the class or its nearest base that is not known to be written in Python.
 
     Unless the result is `object`, instances may have state that `attributes` does not show.
     """
-    while kind.__base__ is not None and _adds_only_attributes(kind, kind.__base__):
-        kind = kind.__base__
-    return kind
+    while cls.__base__ is not None and _adds_only_attributes(cls, cls.__base__):
+        cls = cls.__base__
+    return cls
 
 
-def _adds_only_attributes(kind: type, base: type) -> bool:
-    """Return whether the class looks like plain Python, adding no native state to its base.
+def _adds_only_attributes(cls: type, base: type) -> bool:
+    """Return whether a class looks like plain Python, and so adds no native state to its base.
 
     Python has no flag for that, and the classes of PyO3, pybind11 and nanobind look the same from
-    outside. But native state takes room, so every byte that the class adds to an instance must be
-    accounted for.
+    outside. But native state takes room, so we check that attributes explain an instance's size.
     """
-    if kind.__basicsize__ == object.__basicsize__ and kind.__module__ == "typing":
-        return True  # `Generic`, which has no state
-    return (
-        kind.__flags__ & (_IMMUTABLE_TYPE | _HEAP_TYPE | _BASE_TYPE) == _HEAP_TYPE | _BASE_TYPE
-        and not isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
-        and kind.__itemsize__ == base.__itemsize__
-        and kind.__basicsize__ == base.__basicsize__ + _added_pointers(kind, base) * _POINTER_BYTES
-    )
+    if cls.__basicsize__ == object.__basicsize__ and cls.__module__ == "typing":
+        return True  # This is `Generic`, which has no state.
+
+    # A ``class`` statement always creates a mutable heap type that can be subclassed.
+    flags = cls.__flags__
+    has_python_flags = flags & _HEAP_TYPE and flags & _BASE_TYPE and not flags & _IMMUTABLE_TYPE
+    if not has_python_flags:
+        return False
+
+    has_native_constructor = isinstance(vars(cls).get("__new__"), BuiltinFunctionType)
+    if has_native_constructor or cls.__itemsize__ != base.__itemsize__:
+        return False
+
+    added_bytes = cls.__basicsize__ - base.__basicsize__
+    return added_bytes == _count_added_pointers(cls, base) * _POINTER_BYTES
 
 
-def _added_pointers(kind: type, base: type) -> int:
-    """Count the slots, ``__dict__`` and ``__weakref__`` that the class adds to an object's size."""
-    has_dict = bool(kind.__dictoffset__) and not kind.__flags__ & _MANAGED_DICT
-    adds_dict = has_dict and not base.__dictoffset__
-    adds_weakref = kind.__weakrefoffset__ > 0 and not base.__weakrefoffset__
-    return len(_own_slots(kind)) + [adds_dict, adds_weakref].count(True)
+def _count_added_pointers(cls: type, base: type) -> int:
+    """Count the pointers that a class adds to each instance of its base.
+
+    There is one for each slot, and there may be one each for ``__dict__`` and ``__weakref__``.
+    """
+    count = len(_declared_slots(cls))
+
+    # A "managed" dict is stored in front of the object, and is not part of its size.
+    has_inline_dict = cls.__dictoffset__ != 0 and not cls.__flags__ & _MANAGED_DICT
+    if has_inline_dict and base.__dictoffset__ == 0:
+        count += 1
+
+    if cls.__weakrefoffset__ > 0 and base.__weakrefoffset__ == 0:
+        count += 1
+    return count
+
+
+# --- Reading attributes ---------------------------------------------------------------------------
 
 
 def attributes(item: Any) -> dict[str, Any]:
     """Return a new dict of the object's attributes, from its ``__dict__`` and its slots."""
-    kind: type = type(item)
-    found = dict(vars(item)) if kind.__dictoffset__ else {}
-    found.pop(ALIAS, None)
-    for name, slot in _slots(kind).items():
+    cls: type = type(item)
+    state = dict(vars(item)) if cls.__dictoffset__ else {}
+    state.pop(ALIAS, None)  # The type arguments of a generic class are not data.
+
+    for name, slot in _all_slots(cls).items():
         try:
-            found[name] = slot.__get__(item)
-        except AttributeError:  # never set
+            state[name] = slot.__get__(item)
+        except AttributeError:  # The slot was never set.
             continue
-    return found
+    return state
 
 
-def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
-    """Return the `attributes` of many objects of one class. The dicts may be live: do not edit."""
-    own: list[Any] = list(map(vars, items)) if kind.__dictoffset__ else [{}] * len(items)
-    if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
-        states = list(map(dict.copy, own)) if _slots(kind) else own
-        with suppress(AttributeError):  # a slot was never set
-            for name, slot in _slots(kind).items():
-                deque(map(setitem, states, repeat(name), map(slot.__get__, items)), maxlen=0)
-            return states
-    return list(map(attributes, items))
+def attributes_of_each(cls: type, items: list[Any]) -> list[dict[str, Any]]:
+    """Return the `attributes` of many instances of one class, faster than one at a time.
+
+    The results may be the instances' own dicts, so the caller must not change them.
+    """
+    has_instance_dicts = cls.__dictoffset__ != 0
+    states: list[Any] = list(map(vars, items)) if has_instance_dicts else [{}] * len(items)
+
+    # Hot path: `map` keeps the loops over the items in C.
+    are_plain_dicts = set(map(type, states)) == {dict}
+    if not are_plain_dicts or any(map(contains, states, repeat(ALIAS))):
+        return [attributes(item) for item in items]
+
+    if not _all_slots(cls):
+        return states
+    try:
+        return _with_slot_values(cls, items, states)
+    except AttributeError:  # Some instance has a slot that was never set.
+        return [attributes(item) for item in items]
+
+
+def _with_slot_values(
+    cls: type, items: list[Any], instance_dicts: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return a copy of each instance's dict, extended by the values of the instance's slots."""
+    states = list(map(dict.copy, instance_dicts))
+    for name, slot in _all_slots(cls).items():
+        values = map(slot.__get__, items)
+        exhaust(map(setitem, states, repeat(name), values))  # state[name] = value, for each state
+    return states
+
+
+def exhaust(calls: Iterator[Any]) -> None:
+    """Run a `map` for its side effects, which is much faster than a ``for`` loop."""
+    deque(calls, maxlen=0)
 
 
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
@@ -238,77 +350,112 @@ def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: 
         is_own: Returns whether the library itself uses an attribute name.
         advice: What the user can do instead, for the error message.
     """
-    for name, held in list(vars(item).items()):
-        if not is_own(name) and not _is_accessor(item, name, held):
+    for name, value in list(vars(item).items()):
+        if not is_own(name) and not _is_cached_accessor(item, name, value):
             raise WouldBeLost(f"its attribute {name!r} would be lost; {advice}")
 
 
-def _is_accessor(item: Any, name: str, held: Any) -> bool:
-    """Return whether the attribute ``name`` of ``item`` is a cached accessor, like ``series.dt``.
-
-    ``held`` is the attribute's value. On the object's class, the same name gives the class that
-    creates the accessor. Calling that class may return an object of any other class.
-    """
-    factory = getattr(type(item), name, None)
-    if not isinstance(factory, type):
+def _is_cached_accessor(item: Any, name: str, value: Any) -> bool:
+    """Return whether an attribute is only an accessor that a library caches, like ``series.dt``."""
+    # On the class, the same name gives the class that creates the accessor.
+    accessor_class = getattr(type(item), name, None)
+    if not isinstance(accessor_class, type):
         return False
-    try:  # the application may have assigned to the same name: ``series.dt = 0.1``
-        return type(held) in factory.__mro__[:-1] or type(held) is type(factory(item))
-    except (AttributeError, TypeError):  # there is no such accessor for this object
+
+    # The name alone proves nothing, because the application may have written ``series.dt = 0.1``.
+    try:
+        bases_without_object = accessor_class.__mro__[:-1]
+        if type(value) in bases_without_object:
+            return True
+        # Calling an accessor class may return an instance of any other class.
+        return type(value) is type(accessor_class(item))
+    except (AttributeError, TypeError):  # This object does not support the accessor.
         return False
 
 
 def calendar_of(offset: Any) -> tuple[bytes, bytes] | None:
     """Return a pandas offset's weekmask and holidays, which its ``==`` and pickle leave out."""
     calendar = getattr(offset, "calendar", None)
-    return None if calendar is None else (calendar.weekmask.tobytes(), calendar.holidays.tobytes())
+    if calendar is None:
+        return None
+    return calendar.weekmask.tobytes(), calendar.holidays.tobytes()
 
 
-def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
-    """Create an object with these attributes, bypassing its constructor.
+# --- Setting attributes ---------------------------------------------------------------------------
+
+
+def with_attributes(cls: type, state: Mapping[str, Any]) -> Any:
+    """Create an instance with these attributes, bypassing its constructor.
 
     Raises:
         AttributeError: The class has neither a slot nor a ``__dict__`` for an attribute.
     """
-    made: Any = object.__new__(kind)
-    set_attributes(made, values)
-    return made
+    instance: Any = object.__new__(cls)
+    set_attributes(instance, state)
+    return instance
 
 
-def each_with_attributes(kind: type, states: list[dict[str, Any]]) -> list[Any]:
-    """Create an object from each dict like `with_attributes`, taking ownership of the dicts."""
-    made: list[Any] = list(map(object.__new__, repeat(kind, len(states))))
-    for name, slot in _slots(kind).items():
-        is_set = list(map(contains, states, repeat(name)))
-        values = map(dict.pop, compress(states, is_set), repeat(name))
-        deque(map(slot.__set__, compress(made, is_set), values), maxlen=0)
+def each_with_attributes(cls: type, states: list[dict[str, Any]]) -> list[Any]:
+    """Create one instance for each dict of attributes, bypassing the constructor.
+
+    The dicts become the ``__dict__`` of the instances, so the caller must not use them again.
+    """
+    # Hot path: `map` keeps the loops over the instances in C.
+    instances: list[Any] = list(map(object.__new__, repeat(cls, len(states))))
+
+    for name, slot in _all_slots(cls).items():
+        _move_into_slot(name, slot, states, instances)
+
+    # Whatever is left belongs in ``__dict__``.
     if any(states):
-        deque(map(object.__setattr__, made, repeat("__dict__"), states), maxlen=0)
-    return made
+        exhaust(map(object.__setattr__, instances, repeat("__dict__"), states))
+    return instances
 
 
-def set_attributes(made: Any, values: Mapping[str, Any]) -> None:
-    """Give a new object these `attributes`, without running any code of its class."""
-    kind: type = type(made)
-    if slots := _slots(kind):
-        values = dict(values)
-        for name in slots.keys() & values.keys():
-            slots[name].__set__(made, values.pop(name))
-    if values:  # not ``vars``, which would call the class's ``__getattribute__``
-        object.__getattribute__(made, "__dict__").update(values)
+def _move_into_slot(
+    name: str, slot: MemberDescriptorType, states: list[dict[str, Any]], instances: list[Any]
+) -> None:
+    """Remove ``name`` from each state that has it, and put its value into that instance's slot."""
+    has_value = list(map(contains, states, repeat(name)))
+    values = map(dict.pop, compress(states, has_value), repeat(name))
+    exhaust(map(slot.__set__, compress(instances, has_value), values))
+
+
+def set_attributes(instance: Any, state: Mapping[str, Any]) -> None:
+    """Set the slots and ``__dict__`` of a new instance, without running any code of its class."""
+    cls: type = type(instance)
+    slots = _all_slots(cls)
+    if slots:
+        state = dict(state)  # Leave the caller's mapping unchanged.
+        for name, slot in slots.items():
+            if name in state:
+                slot.__set__(instance, state.pop(name))
+
+    if state:
+        # `vars` would call the class's own ``__getattribute__``.
+        instance_dict = object.__getattribute__(instance, "__dict__")
+        instance_dict.update(state)
 
 
 @lru_cache(MAX_CLASSES)
-def _slots(kind: type) -> Mapping[str, MemberDescriptorType]:
-    return {name: slot for base in reversed(kind.__mro__) for name, slot in _own_slots(base)}
+def _all_slots(cls: type) -> Mapping[str, MemberDescriptorType]:
+    """Return the descriptors of the slots of a class and its bases, by name."""
+    slots = {}
+    for base in reversed(cls.__mro__):
+        slots.update(_declared_slots(base))
+    return slots
 
 
-def _own_slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
-    if "__slots__" not in vars(kind):
-        return []
-    return [
-        (name, slot)
-        for name, slot in vars(kind).items()
-        if type(slot) is MemberDescriptorType and slot.__objclass__ is kind
-        if name == slot.__name__  # skip aliases of a slot
-    ]
+def _declared_slots(cls: type) -> dict[str, MemberDescriptorType]:
+    """Return the descriptors of the slots that the class itself declares, by name."""
+    if "__slots__" not in vars(cls):
+        return {}
+
+    slots = {}
+    for name, member in vars(cls).items():
+        if type(member) is not MemberDescriptorType:
+            continue
+        # A class attribute may also be just an alias of another slot.
+        if member.__objclass__ is cls and member.__name__ == name:
+            slots[name] = member
+    return slots

@@ -1,201 +1,321 @@
-"""Stores a long list of items of one type as columns, which avoids a Python call per item.
+"""Converts a long list of similar items to a few columns, which are much faster to serialize.
 
     [(1, "a"), (2, "b"), ...]  <-->  [1, 2, ...], ["a", "b", ...]
 
+This avoids a Python call for each item, which is also why the loops here use `map` and `itertools`.
 A column is an ordinary value: the rules of `shapes` hold for it, and it may be split in turn.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from datetime import UTC, date, datetime
 from functools import partial
 from itertools import accumulate, chain, pairwise, repeat
 from operator import itemgetter, setitem
 from typing import Any, Final, NamedTuple
 
-from .allowed import are_leaves, are_strings, checked_text, require_type
+from .allowed import are_primitives, are_strings, checked_text, require_type
+from .classes import exhaust
 from .headroom import require_memory
 from .long_cbor import LongString, Major
 from .pieces import Deferred
 
-MAX_GROUP_CELLS: Final = 32  # longer lists or sets gain nothing from being concatenated
-# The longest dict key that is stored only once. Printing the value repeats it for each dict.
-MAX_LABEL_CHARS: Final = 100
-MAX_JOINED_CHARS: Final = 64  # texts that are longer on average gain nothing from joining
-MAX_WHOLE_ITEMS: Final = 2**18  # a longer list of numbers or texts is encoded in pieces
+MAX_FLATTENED_LENGTH: Final = 32  # Longer lists or sets gain nothing from being concatenated.
+# The longest dict key that is stored only once. Printing the value repeats the key for each dict.
+MAX_SHARED_KEY_CHARS: Final = 100
+MAX_JOINED_CHARS: Final = 64  # Strings that are longer on average gain nothing from being joined.
+MAX_WHOLE_ITEMS: Final = 2**18  # A longer list of numbers or strings is encoded in pieces.
 PIECE_ITEMS: Final = 2**15
-POINTER_BYTES: Final = 8  # what a list takes for each item
+POINTER_BYTES: Final = 8  # the memory that a list needs for each item
 
-_FORMATS: dict[type, str] = {int: "BbHhiq", float: "d"}  # of `struct`
+# The format codes of `struct`, narrowest first.
+_FORMAT_CODES: dict[type, str] = {int: "BbHhiq", float: "d"}
+_ALL_FORMAT_CODES = frozenset(chain.from_iterable(_FORMAT_CODES.values()))
 
 
 class Columns(NamedTuple):
     """The functions that convert a list of items of one type to columns and back.
 
     Attributes:
-        split: Returns the columns of a list, or None if its items are not alike.
-        join: Takes the class and the columns, which a hostile writer may have chosen, and yields
-            the items.
+        split: Returns the columns of a list, or None if its items are not similar enough.
+        join: Takes the class and the columns, which an attacker may have chosen, and returns the
+            items.
     """
 
     split: Callable[[list[Any]], Sequence[Any] | None]
     join: Callable[..., Iterable[Any]]
 
 
-def _split_rows(rows: Sequence[Any]) -> list[list[Any]] | None:
-    width = len(rows[0])
-    if not 0 < width <= len(rows) or set(map(len, rows)) != {width}:
-        return None
-    if len(rows) > MAX_WHOLE_ITEMS:  # this way is slower, but takes half the memory
-        require_memory(POINTER_BYTES * width * len(rows))
-        return [list(map(itemgetter(at), rows)) for at in range(width)]
-    require_memory(2 * POINTER_BYTES * width * len(rows))
-    cells = list(chain.from_iterable(rows))
-    return [cells[at::width] for at in range(width)]
-
-
-def _checked(columns: Sequence[Any]) -> Sequence[list[Any]]:
-    if len({len(require_type(list, column)) for column in columns}) != 1:
+def _check_columns(columns: Sequence[Any]) -> None:
+    """Raise ValueError unless the columns are one or more lists of the same length."""
+    lengths = {len(require_type(list, column)) for column in columns}
+    if len(lengths) != 1:
         raise ValueError("columns have different lengths")
-    return columns
+
+
+# --- Tuples ---------------------------------------------------------------------------------------
+
+
+def _split_tuples(rows: Sequence[Any]) -> list[list[Any]] | None:
+    """Transpose tuples into columns: ``[(1, "a"), (2, "b")]`` gives ``[[1, 2], ["a", "b"]]``.
+
+    Return None if the tuples differ in length, or if there would be more columns than rows.
+    """
+    width = len(rows[0])
+    if width == 0 or width > len(rows):
+        return None
+    if set(map(len, rows)) != {width}:
+        return None
+
+    columns_bytes = POINTER_BYTES * width * len(rows)
+    if len(rows) > MAX_WHOLE_ITEMS:
+        # One pass for each column is slower, but needs only half the memory.
+        require_memory(columns_bytes)
+        return [list(map(itemgetter(index), rows)) for index in range(width)]
+
+    require_memory(2 * columns_bytes)
+    cells = list(chain.from_iterable(rows))
+    return [cells[index::width] for index in range(width)]
+
+
+def _join_tuples(cls: type, *columns: Any) -> Iterable[Any]:
+    _check_columns(columns)
+    return zip(*columns, strict=True)
+
+
+# --- Dicts ----------------------------------------------------------------------------------------
 
 
 def _split_dicts(rows: list[Any]) -> list[Any] | None:
-    labels = list(rows[0])
-    require_memory(2 * POINTER_BYTES * len(labels) * len(rows))
-    keys = list(chain.from_iterable(rows))
-    is_alike = 0 < len(labels) * len(rows) == len(keys) and are_strings(keys)
-    if not (is_alike and _are_labels(labels) and keys == labels * len(rows)):
+    """Convert dicts into a list of their keys, followed by one column of values for each key.
+
+    For example, ``[{"x": 1, "y": 2}, {"x": 3, "y": 4}]`` gives ``[["x", "y"], [1, 3], [2, 4]]``.
+    Return None unless all dicts have the same short string keys, in the same order.
+    """
+    keys = list(rows[0])
+    width = len(keys)
+    require_memory(2 * POINTER_BYTES * width * len(rows))
+    if not keys or not _all_have_keys(rows, keys):
         return None
-    del keys  # as long as the cells
+
     cells = list(chain.from_iterable(map(dict.values, rows)))
-    return [labels, *(cells[at :: len(labels)] for at in range(len(labels)))]
+    columns = [cells[index::width] for index in range(width)]
+    return [keys, *columns]
 
 
-def _join_dicts(kind: type, labels: Any, *columns: Any) -> list[Any]:
-    if not _are_labels(require_type(list, labels)) or len(labels) != len(columns):
+def _all_have_keys(rows: list[Any], keys: list[Any]) -> bool:
+    """Return whether every dict has exactly these keys, in order, and all are short strings."""
+    all_keys = list(chain.from_iterable(rows))
+    if len(all_keys) != len(keys) * len(rows) or not are_strings(all_keys):
+        return False
+    return _are_short_strings(keys) and all_keys == keys * len(rows)
+
+
+def _join_dicts(cls: type, keys: Any, *columns: Any) -> list[Any]:
+    """Rebuild a list of dicts from their shared keys, and one column of values for each key."""
+    require_type(list, keys)
+    if not _are_short_strings(keys) or len(keys) != len(columns):
         raise ValueError("the keys of some dicts do not fit their columns")
-    rows = list(map(dict.copy, repeat(dict.fromkeys(labels), len(_checked(columns)[0]))))
-    for label, column in zip(labels, columns, strict=True):
-        deque(map(setitem, rows, repeat(label), column), maxlen=0)
+    _check_columns(columns)
+
+    # Copying a template and filling it column by column is faster than building each dict.
+    template = dict.fromkeys(keys)
+    row_count = len(columns[0])
+    rows = list(map(dict.copy, repeat(template, row_count)))
+    for key, column in zip(keys, columns, strict=True):
+        exhaust(map(setitem, rows, repeat(key), column))  # row[key] = value, for each row
     return rows
 
 
-def _are_labels(keys: list[Any]) -> bool:
-    return are_strings(keys) and max(map(len, keys)) <= MAX_LABEL_CHARS
+def _are_short_strings(keys: list[Any]) -> bool:
+    return are_strings(keys) and max(map(len, keys)) <= MAX_SHARED_KEY_CHARS
 
 
-def _split_groups(groups: list[Any]) -> list[Any] | None:
-    """Flatten short lists or sets into their sizes and their items; None if they do not qualify.
+# --- Lists and sets -------------------------------------------------------------------------------
 
-    The items must be primitive: lists that contain themselves would grow at each level.
+
+def _split_collections(collections: list[Any]) -> list[Any] | None:
+    """Flatten short lists or sets into their lengths, one byte each, and all of their items.
+
+    For example, ``[[7, 8], [9]]`` gives ``[bytes([2, 1]), [7, 8, 9]]``. Return None if the
+    collections are too long, or their items are not simple enough.
     """
-    if max(sizes := list(map(len, groups))) > MAX_GROUP_CELLS:
+    lengths = list(map(len, collections))
+    if max(lengths) > MAX_FLATTENED_LENGTH:
         return None
-    require_memory(2 * POINTER_BYTES * sum(sizes))
-    cells = list(chain.from_iterable(groups))
-    is_flat = are_leaves(cells) if type(groups[0]) is list else are_strings(cells)
-    return [bytes(sizes), cells] if is_flat else None
+
+    require_memory(2 * POINTER_BYTES * sum(lengths))
+    items = list(chain.from_iterable(collections))
+
+    if type(collections[0]) is list:
+        # Lists that contain themselves would grow each time that they are flattened.
+        can_flatten = are_primitives(items)
+    else:
+        # Other members of a set would have to be checked for hash collisions.
+        can_flatten = are_strings(items)
+    return [bytes(lengths), items] if can_flatten else None
 
 
-def _join_groups(kind: type, sizes: Any, cells: Any) -> Iterable[Any]:
-    ends = list(accumulate(require_type(bytes, sizes), initial=0))
-    if ends[-1] != len(require_type(list, cells)) or (kind is set and not are_strings(cells)):
+def _join_collections(cls: type, lengths: Any, items: Any) -> Iterable[Any]:
+    """Cut a flat list of items back into lists or sets of the given lengths."""
+    require_type(bytes, lengths)
+    require_type(list, items)
+
+    offsets = list(accumulate(lengths, initial=0))
+    has_right_length = offsets[-1] == len(items)
+    if not has_right_length or (cls is set and not are_strings(items)):
         raise ValueError("some lists or sets do not fit their cells")
-    groups = [cells[start:end] for start, end in pairwise(ends)]
-    return groups if kind is list else map(set, groups)
+
+    lists = [items[start:end] for start, end in pairwise(offsets)]
+    return lists if cls is list else map(set, lists)
 
 
-def _split_times(times: list[datetime]) -> list[Any] | None:
-    is_plain = all(
-        (moment.tzinfo is None or moment.tzinfo is UTC) and not moment.fold for moment in times
-    )
-    return [list(map(datetime.isoformat, times))] if is_plain else None
+# --- Dates and times ------------------------------------------------------------------------------
 
 
-def packed_numbers(numbers: list[Any]) -> tuple[str, bytes | LongString] | None:
-    """Pack ints or floats in the narrowest `struct` format; return (code, bytes) or None."""
+def _split_dates(dates: list[date]) -> list[Any]:
+    ordinals = list(map(date.toordinal, dates))
+    return [ordinals]
+
+
+def _join_dates(cls: type, ordinals: Any) -> Iterable[date]:
+    return map(date.fromordinal, require_type(list, ordinals))
+
+
+def _split_datetimes(moments: list[datetime]) -> list[Any] | None:
+    """Convert datetimes to one column of ISO 8601 strings, or return None if that loses anything.
+
+    The format has no place for ``fold``, or for the name of a time zone other than UTC.
+    """
+    for moment in moments:
+        is_naive_or_utc = moment.tzinfo is None or moment.tzinfo is UTC
+        if not is_naive_or_utc or moment.fold:
+            return None
+
+    texts = list(map(datetime.isoformat, moments))
+    return [texts]
+
+
+def _join_datetimes(cls: type, texts: Any) -> Iterable[datetime]:
+    checked_texts = map(checked_text, require_type(list, texts))
+    return map(datetime.fromisoformat, checked_texts)
+
+
+COLUMNS: Final[dict[type, Columns]] = {
+    tuple: Columns(_split_tuples, _join_tuples),
+    dict: Columns(_split_dicts, _join_dicts),
+    list: Columns(_split_collections, _join_collections),
+    set: Columns(_split_collections, _join_collections),
+    date: Columns(_split_dates, _join_dates),
+    datetime: Columns(_split_datetimes, _join_datetimes),
+}
+
+
+# --- Numbers --------------------------------------------------------------------------------------
+
+
+class PackedNumbers(NamedTuple):
+    """A list of numbers in binary form, with the `struct` code of a single number."""
+
+    format_code: str
+    data: bytes | LongString
+
+
+def pack_numbers(numbers: list[Any]) -> PackedNumbers | None:
+    """Pack a list of ints, or of floats, in the narrowest `struct` format that fits all of them.
+
+    Return None if an integer needs more than 64 bits.
+    """
     if len(numbers) > MAX_WHOLE_ITEMS:
-        return _packed_in_pieces(numbers)
-    arguments = tuple(numbers)
-    for code in _FORMATS[type(numbers[0])]:
-        with suppress(struct.error):
-            return code, struct.Struct(f"<{len(numbers)}{code}").pack(*arguments)
+        return _pack_numbers_lazily(numbers)
+
+    arguments = tuple(numbers)  # Unpacking a list would copy it for each attempt.
+    for format_code in _FORMAT_CODES[type(numbers[0])]:
+        layout = struct.Struct(f"<{len(numbers)}{format_code}")
+        try:
+            return PackedNumbers(format_code, layout.pack(*arguments))
+        except struct.error:  # A number is out of range, so try a wider format.
+            continue
     return None
 
 
-def _packed_in_pieces(numbers: list[Any]) -> tuple[str, LongString] | None:
-    extremes = [min(numbers), max(numbers)] if type(numbers[0]) is int else numbers[:1]
-    packed_extremes = packed_numbers(extremes)
-    if packed_extremes is None:
+def _pack_numbers_lazily(numbers: list[Any]) -> PackedNumbers | None:
+    """Like `pack_numbers`, but save memory by packing each piece only when it is written."""
+    # The format that fits the extremes fits every integer. Floats have only one format.
+    samples = [min(numbers), max(numbers)] if type(numbers[0]) is int else numbers[:1]
+    packed_samples = pack_numbers(samples)
+    if packed_samples is None:
         return None
-    code, _ = packed_extremes
+    format_code = packed_samples.format_code
 
-    def pack(start: int, count: int) -> bytes:
-        return struct.pack(f"<{count}{code}", *numbers[start : start + count])
+    def pack_slice(start: int, count: int) -> bytes:
+        return struct.pack(f"<{count}{format_code}", *numbers[start : start + count])
 
     pieces = []
     for start in range(0, len(numbers), PIECE_ITEMS):
         count = min(PIECE_ITEMS, len(numbers) - start)
-        pieces.append(Deferred(struct.calcsize(f"<{count}{code}"), partial(pack, start, count)))
-    return code, LongString(Major.BYTES, pieces)
+        size_bytes = struct.calcsize(f"<{count}{format_code}")
+        pieces.append(Deferred(size_bytes, make=partial(pack_slice, start, count)))
+    return PackedNumbers(format_code, LongString(Major.BYTES, pieces))
 
 
-def unpacked_numbers(code: Any, data: Any) -> list[Any]:
-    """Reverse `packed_numbers`, raising ValueError for an unknown format or truncated data."""
-    if require_type(str, code) not in chain.from_iterable(_FORMATS.values()):
+def unpack_numbers(format_code: Any, data: Any) -> list[Any]:
+    """Reverse `pack_numbers`, raising ValueError for an unknown format or truncated data."""
+    require_type(str, format_code)
+    if format_code not in _ALL_FORMAT_CODES:
         raise ValueError("some numbers have an unknown format")
-    count, rest = divmod(len(require_type(bytes, data)), struct.calcsize(f"<{code}"))
-    if rest:
+
+    require_type(bytes, data)
+    count, leftover_bytes = divmod(len(data), struct.calcsize(f"<{format_code}"))
+    if leftover_bytes:
         raise ValueError("some numbers are cut off")
-    return list(struct.unpack(f"<{count}{code}", data))
+
+    return list(struct.unpack(f"<{count}{format_code}", data))
 
 
-def joined_texts(texts: list[str]) -> str | LongString | None:
-    """Join short texts with NUL characters; None if they are long, or hold one themselves."""
-    if sum(map(len, texts)) > MAX_JOINED_CHARS * len(texts):
+# --- Strings --------------------------------------------------------------------------------------
+
+
+def join_strings(strings: list[str]) -> str | LongString | None:
+    """Join many short strings into one, with NUL characters between them.
+
+    Return None if the strings are too long to benefit, or if any of them contains a NUL itself.
+    """
+    total_chars = sum(map(len, strings))
+    if total_chars > MAX_JOINED_CHARS * len(strings):
         return None
-    if len(texts) > MAX_WHOLE_ITEMS:
-        return _joined_in_pieces(texts)
-    joined = "\0".join(texts)
-    return joined if joined.count("\0") == len(texts) - 1 else None
+    if len(strings) > MAX_WHOLE_ITEMS:
+        return _join_strings_lazily(strings)
+
+    joined = "\0".join(strings)
+    if joined.count("\0") != len(strings) - 1:
+        return None
+    return joined
 
 
-def _joined_in_pieces(texts: list[str]) -> LongString | None:
-    def join(start: int) -> bytes:
-        separator = b"\0" if start else b""
-        return separator + "\0".join(texts[start : start + PIECE_ITEMS]).encode()
+def _join_strings_lazily(strings: list[str]) -> LongString | None:
+    """Like `join_strings`, but save memory by keeping only a recipe for each piece of the text."""
 
+    def encode_slice(start: int) -> bytes:
+        separator = b"\0" if start > 0 else b""
+        return separator + "\0".join(strings[start : start + PIECE_ITEMS]).encode()
+
+    # Encode each piece once now, to learn its size and to count its NUL characters.
     pieces = []
-    separators = 0
-    for start in range(0, len(texts), PIECE_ITEMS):
-        data = join(start)
-        separators += data.count(0)
-        pieces.append(Deferred.like(data, partial(join, start)))
-    return LongString(Major.TEXT, pieces) if separators == len(texts) - 1 else None
+    nul_count = 0
+    for start in range(0, len(strings), PIECE_ITEMS):
+        data = encode_slice(start)
+        nul_count += data.count(0)
+        pieces.append(Deferred.like(data, make=partial(encode_slice, start)))
+
+    if nul_count != len(strings) - 1:
+        return None  # One of the strings contains the separator.
+    return LongString(Major.TEXT, pieces)
 
 
-def split_texts(joined: Any) -> list[str]:
-    """Reverse `joined_texts`; ValueError for anything but a string."""
-    return str.split(require_type(str, joined), "\0")
-
-
-COLUMNS: Final[dict[type, Columns]] = {
-    tuple: Columns(_split_rows, lambda kind, *columns: zip(*_checked(columns), strict=True)),
-    dict: Columns(_split_dicts, _join_dicts),
-    **dict.fromkeys((list, set), Columns(_split_groups, _join_groups)),
-    date: Columns(
-        lambda days: [list(map(date.toordinal, days))],
-        lambda kind, days: map(date.fromordinal, require_type(list, days)),
-    ),
-    datetime: Columns(
-        _split_times,
-        lambda kind, texts: map(
-            datetime.fromisoformat, map(checked_text, require_type(list, texts))
-        ),
-    ),
-}
+def split_strings(joined: Any) -> list[str]:
+    """Reverse `join_strings`, raising ValueError for anything but a string."""
+    text: str = require_type(str, joined)
+    return text.split("\0")

@@ -1,8 +1,8 @@
-"""Hashes of large buffers: computed once, and afterwards only checked.
+"""Hashes large buffers, and caches each hash under a checksum that is much faster to compute.
 
 Keys are shared among processes and may come from untrusted input, so they need a cryptographic
-hash, BLAKE3. Whether memory holds what this process has hashed before is a cheaper question, which
-XXH3 answers about four times as fast. Its seed is random, and its results never leave the process.
+hash, BLAKE3. To recognize bytes that this process has hashed before, XXH3 is enough, and is about
+four times as fast. Its seed is random, and its results never leave the process.
 
 Hashes are remembered by content and not by object. So none can be outdated, no object is kept
 alive, and a copy or a new view is recognized, too.
@@ -21,7 +21,7 @@ from tiercluster.common.recent import Recent
 
 from .sections import Buffer
 
-MIN_REMEMBERED_BYTES: Final = 32 * 1024  # fewer take only microseconds to hash again
+MIN_REMEMBERED_BYTES: Final = 32 * 1024  # Fewer bytes take only microseconds to hash again.
 MAX_REMEMBERED: Final = 16_384  # hashes, of about 200 bytes each with their checksums
 
 _SEED = int.from_bytes(os.urandom(8))
@@ -30,18 +30,18 @@ _digests: Recent[bytes, bytes] = Recent(MAX_REMEMBERED)  # by checksum
 
 def digest(buffers: Iterable[Buffer]) -> bytes:
     """Return the BLAKE3 hash of the joined buffers."""
-    hashed = blake3()
+    hasher = blake3()
     for buffer in buffers:
-        hashed.update(buffer)
-    return hashed.digest()
+        hasher.update(buffer)
+    return hasher.digest()
 
 
 def checksum(buffers: Iterable[Buffer]) -> bytes:
     """Return the XXH3 hash of the joined buffers, which has a meaning only in this process."""
-    hashed = xxh3_128(seed=_SEED)
+    hasher = xxh3_128(seed=_SEED)
     for buffer in buffers:
-        hashed.update(buffer)
-    return hashed.digest()
+        hasher.update(buffer)
+    return hasher.digest()
 
 
 def remembered(
@@ -49,23 +49,26 @@ def remembered(
     compute: Callable[[], bytes],
     size_bytes: int = MIN_REMEMBERED_BYTES,
 ) -> bytes:
-    """Return the hash from ``compute``, reusing an earlier result if the bytes are the same.
+    """Return the hash of a value, reusing an earlier result if its bytes have been hashed before.
 
-    The bytes are recognized by a checksum that is much quicker than the hash.
+    The bytes are recognized by a checksum that is much faster to compute than the hash.
 
     Args:
-        memory: Returns all that the hash depends on, in whatever form is cheapest to read. It must
-            begin with the kind of the value, and say how the remaining bytes are laid out.
-        compute: Returns the hash of the value, the same however it lies in memory.
+        memory: Returns the buffers that the hash depends on, in whatever form is cheapest to read.
+            They must begin with the value's type, and say how the remaining bytes are laid out.
+        compute: Computes the hash, which must not depend on the layout of the value in memory.
         size_bytes: The approximate size of the value, if it may be too small to be remembered.
     """
     if size_bytes < MIN_REMEMBERED_BYTES:
         return compute()
-    before = checksum(memory())
-    found = _digests.get(before)
-    if found is None:
-        found = compute()
-        if checksum(memory()) != before:  # another thread is writing
-            return found
-    _digests.put(before, found)
-    return found
+
+    cache_key = checksum(memory())
+    result = _digests.get(cache_key)
+    if result is None:
+        result = compute()
+        # If another thread has changed the bytes meanwhile, the hash does not match the checksum.
+        if checksum(memory()) != cache_key:
+            return result
+
+    _digests.put(cache_key, result)  # This also marks an existing entry as recently used.
+    return result

@@ -19,7 +19,7 @@ from .classes import WouldBeLost
 
 MIN_CHECKED_BYTES: Final = 4 * 2**20  # reading the limit is too slow for smaller allocations
 RESERVE_BYTES: Final = 32 * 2**20  # stays free for unchecked allocations, and for the kernel
-MEMO_COPY_FACTOR: Final = 8  # a pickler's memo as a dict, compared to its own table
+MEMO_COPY_FACTOR: Final = 8  # how much larger a pickler's memo becomes when copied to a dict
 
 
 class ShortOfMemory(WouldBeLost):
@@ -27,7 +27,7 @@ class ShortOfMemory(WouldBeLost):
 
 
 def require_memory(size_bytes: int) -> None:
-    """Raise `ShortOfMemory` unless this process can allocate so many more bytes."""
+    """Raise `ShortOfMemory` unless this process can allocate another ``size_bytes``."""
     if size_bytes < MIN_CHECKED_BYTES:
         return
 
@@ -51,10 +51,14 @@ class PickleFile(io.BytesIO):
         self._pickler = weakref.ref(pickler)  # a cycle would keep the pickle alive for too long
 
     def write(self, data: Any, /) -> int:
+        """Append data to the file, first checking now and then that enough memory is left."""
         self._unchecked_bytes += memoryview(data).nbytes
         pickler_bytes = sys.getsizeof(self._pickler()) if self._pickler else 0
 
-        if self._unchecked_bytes >= MIN_CHECKED_BYTES or pickler_bytes > self._pickler_bytes:
+        # Reading the memory limit is slow, so do it only after substantial growth.
+        has_file_grown = self._unchecked_bytes >= MIN_CHECKED_BYTES
+        has_memo_grown = pickler_bytes > self._pickler_bytes
+        if has_file_grown or has_memo_grown:
             require_memory(self._unchecked_bytes + MEMO_COPY_FACTOR * pickler_bytes)
             self._pickler_bytes = pickler_bytes
             self._unchecked_bytes = 0

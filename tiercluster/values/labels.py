@@ -1,4 +1,4 @@
-"""Namespaces and other names, which may be any bytes, as text for people."""
+"""Formats namespaces and other names, which may be any bytes, for display."""
 
 from __future__ import annotations
 
@@ -13,10 +13,16 @@ def label_of(namespace: bytes | None) -> str:
 
     None gives "(other)", the label for all namespaces that a report does not list separately.
     """
+    if namespace is None:
+        return OTHER
     if not namespace:
-        return OTHER if namespace is None else DEFAULT
+        return DEFAULT
+
     label = printable(namespace)
-    return f"\\x28{label[1:]}" if label.startswith("(") else label
+    if label.startswith("("):
+        # Escape the parenthesis, so that no real namespace can look like "(default)".
+        return _escape("(") + label[1:]
+    return label
 
 
 def printable(name: bytes) -> str:
@@ -26,9 +32,18 @@ def printable(name: bytes) -> str:
     spaces, if the name begins or ends with one.
     """
     text = decode_text(name)
-    hidden = "\\" if text == text.strip(" ") else "\\ "
-    return "".join([c if c.isprintable() and c not in hidden else _escaped(c) for c in text])
+    always_escaped = {"\\"}
+    if text.startswith(" ") or text.endswith(" "):
+        always_escaped.add(" ")
+
+    parts = []
+    for character in text:
+        if character.isprintable() and character not in always_escaped:
+            parts.append(character)
+        else:
+            parts.append(_escape(character))
+    return "".join(parts)
 
 
-def _escaped(character: str) -> str:
+def _escape(character: str) -> str:
     return "".join([f"\\x{byte:02x}" for byte in character.encode("utf-8", "surrogateescape")])

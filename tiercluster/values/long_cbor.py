@@ -1,8 +1,8 @@
-"""Encodes plain data as CBOR, in deferred `pieces` if the result is long.
+"""Encodes and decodes long CBOR piece by piece, so that a large value is not in memory twice.
 
-cbor2 would hold the whole result twice. So it only gets to encode up to MAX_WHOLE_BYTES at a time.
-If a container is longer than that, we write the container's head ourselves, and pass its items to
-cbor2 in batches. The pieces add up to the very bytes that cbor2 would have written.
+cbor2 would hold the whole result twice, so we let it encode at most MAX_WHOLE_BYTES at a time.
+If a container is longer than that, we write the container's header ourselves, and pass its items
+to cbor2 in batches. The pieces add up to the very bytes that cbor2 would have written.
 
 Each batch is encoded twice, because a value's size must be known before its first byte is stored.
 
@@ -31,14 +31,15 @@ from .pieces import PIECE_BYTES, Deferred, Piece
 MAX_WHOLE_BYTES: Final = MAX_VALUE_BYTES
 MAX_BATCH_BYTES: Final = 2 * PIECE_BYTES
 MAX_SEARCHED_ITEMS: Final = 32  # see `_has_long_string`
+_MAX_BATCH_GROWTH = 8  # the factor by which a batch may have more items than the one before
 _SET_TAG = 258
-_BREAK = 0xFF  # no CBOR begins with this byte
+_INVALID_FIRST_BYTE = 0xFF  # the "break" code, with which no CBOR can begin
 
 Encoders = Mapping[type, Callable[[cbor2.CBOREncoder, Any], None]]
 
 
 class Major(IntEnum):
-    """The major types of CBOR whose head has a length or a tag (RFC 8949, section 3.1)."""
+    """The major types of CBOR whose header has a length or a tag (RFC 8949, section 3.1)."""
 
     BYTES = 2
     TEXT = 3
@@ -49,7 +50,7 @@ class Major(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class LongString:
-    """Stands for bytes or a text that would be too long to build, and gives its pieces instead."""
+    """A placeholder for bytes or a string that is too long to build, and exists only as pieces."""
 
     major: Major
     pieces: Sequence[Piece]
@@ -82,7 +83,7 @@ class Encoder:
     """
 
     def __init__(self, encoders: Encoders) -> None:
-        self._encoders = {**encoders, LongString: _refuse}
+        self._encoders = {**encoders, LongString: _raise_too_long}
         self._batch_encoders = {**self._encoders, str: _encode_text, bytes: _encode_bytes}
 
     def encode(self, plain: Any, check: Callable[[bytes], None]) -> bytes | list[Piece]:
@@ -93,70 +94,82 @@ class Encoder:
             check: Called with the whole CBOR, or else with each batch of items as a CBOR array.
         """
         if _has_long_string(plain):
-            return list(self._split(plain, check))
+            return list(self._encode_in_pieces(plain, check))
 
         file: Any = _LimitedFile()
         try:
             cbor2.dump(plain, file, encoders=self._encoders)
         except _TooLong:
-            file.clear()
-            return list(self._split(plain, check))
+            file.clear()  # Free the partial output before starting again.
+            return list(self._encode_in_pieces(plain, check))
 
         data = b"".join(file)
         check(data)
         return data
 
-    def _split(self, item: Any, check: Callable[[bytes], None]) -> Iterator[Piece]:
-        """Yield the pieces of an item that is too long for one batch."""
+    def _encode_in_pieces(self, item: Any, check: Callable[[bytes], None]) -> Iterator[Piece]:
+        """Yield the CBOR of an item that is too long to encode at once, as a series of pieces.
+
+        We write the header of a string or a container ourselves, followed by its contents.
+        """
         match item:
             case LongString(major, pieces):
-                yield _head(major, sum(map(len, pieces)))
+                yield _header(major, sum(map(len, pieces)))
                 yield from pieces
             case str():
-                yield from self._split(_long_text(item), check)
+                yield from self._encode_in_pieces(_encode_text_lazily(item), check)
             case bytes():
-                yield _head(Major.BYTES, len(item))
+                yield _header(Major.BYTES, len(item))
                 yield item
             case list() | tuple():
-                yield _head(Major.ARRAY, len(item))
-                yield from self._batches(item, check)
+                yield _header(Major.ARRAY, len(item))
+                yield from self._encode_in_batches(item, check)
             case dict():
-                yield _head(Major.MAP, len(item))
-                yield from self._batches(list(chain.from_iterable(item.items())), check)
+                yield _header(Major.MAP, len(item))
+                keys_and_values = list(chain.from_iterable(item.items()))
+                yield from self._encode_in_batches(keys_and_values, check)
             case set():
-                yield _head(Major.TAG, _SET_TAG)
-                yield from self._split(list(item), check)
+                yield _header(Major.TAG, _SET_TAG)
+                yield from self._encode_in_pieces(list(item), check)
             case cbor2.CBORTag():
-                yield _head(Major.TAG, item.tag)
-                yield from self._batches([item.value], check)
-            case _:
+                yield _header(Major.TAG, item.tag)
+                yield from self._encode_in_batches([item.value], check)
+            case _:  # Anything else cannot be split.
                 data = cbor2.dumps(item, encoders=self._encoders)
                 check(data)
                 yield data
 
-    def _batches(self, items: Sequence[Any], check: Callable[[bytes], None]) -> Iterator[Piece]:
-        """Yield the pieces of a container's items, in batches of about PIECE_BYTES."""
+    def _encode_in_batches(self, items: Sequence[Any], check: Callable[[bytes], None]) -> Iterator[Piece]:
+        """Yield the CBOR of a container's items, as one piece for each batch of items.
+
+        The size of an item is unknown until it is encoded, so the number of items in a batch adapts
+        as we go, aiming at PIECE_BYTES.
+        """
         start = 0
-        count = 1
+        batch_size = 1
         while start < len(items):
-            end = min(start + count, len(items))
+            end = min(start + batch_size, len(items))
+            count = end - start
             try:
                 array = self._encode_batch(items[start:end])
             except _TooLong:
-                if end - start == 1:
-                    yield from self._split(items[start], check)
+                if count == 1:  # The item is too long even by itself.
+                    yield from self._encode_in_pieces(items[start], check)
                     start = end
-                count = max((end - start) // 4, 1)
+                batch_size = max(count // 4, 1)
                 continue
 
+            # To save memory, keep only a recipe for the bytes. They are encoded again when written.
             check(array)
-            make = partial(self._encode_items, items, start, end)
-            yield Deferred.like(_without_head(array, end - start), make)
-            count = max(min(count * PIECE_BYTES // len(array), 8 * count), 1)
+            encode_again = partial(self._encode_slice, items, start, end)
+            yield Deferred.like(_strip_array_header(array, count), make=encode_again)
+
+            batch_size = _next_batch_size(batch_size, encoded_bytes=len(array))
             start = end
 
-    def _encode_items(self, items: Sequence[Any], start: int, end: int) -> memoryview:
-        return _without_head(self._encode_batch(items[start:end]), end - start)
+    def _encode_slice(self, items: Sequence[Any], start: int, end: int) -> memoryview:
+        array = self._encode_batch(items[start:end])
+        return _strip_array_header(array, count=end - start)
 
     def _encode_batch(self, batch: Sequence[Any]) -> bytes:
         file: Any = _LimitedFile()
@@ -186,17 +199,28 @@ class ConsumingReader(io.RawIOBase):
         return self._position  # cbor2 only seeks when it is done, to return what it has read ahead
 
     def read(self, size: int = -1, /) -> bytes:
+        """Return the next bytes, and free the memory of those that have been read so far."""
         start = self._position
-        chunk = bytes(self._data[start:] if size < 0 else self._data[start : start + size])
+        end = len(self._data) if size < 0 else start + size
+        chunk = bytes(self._data[start:end])
         self._position += len(chunk)
+
+        # Freed memory reads as zeros, which are valid CBOR. Make the first byte invalid, and never
+        # free it, so that an attempt to decode the buffer again fails.
         if start == 0:
-            self._data[0] = _BREAK  # so that decoding it again fails, instead of reading zeros
+            self._data[0] = _INVALID_FIRST_BYTE
 
         if self._position - self._freed_bytes >= MIN_CHECKED_BYTES:
             discard_pages(self._data[self._freed_bytes + 1 : self._position])
             self._freed_bytes = self._position
             require_memory(MIN_CHECKED_BYTES)
         return chunk
+
+
+def _next_batch_size(batch_size: int, encoded_bytes: int) -> int:
+    """Estimate how many items will fill PIECE_BYTES, judging by the size of the last batch."""
+    estimate = batch_size * PIECE_BYTES // encoded_bytes
+    return max(min(estimate, _MAX_BATCH_GROWTH * batch_size), 1)
 
 
 def _has_long_string(plain: Any) -> bool:
@@ -218,10 +242,14 @@ def _has_long_string(plain: Any) -> bool:
 
     if not 0 < len(items) <= MAX_SEARCHED_ITEMS:
         return False
-    return max(map(length_hint, items)) > MAX_WHOLE_BYTES  # the hint of a number is 0
+
+    # Unlike `len`, `length_hint` accepts numbers and None, for which it returns 0.
+    return max(map(length_hint, items)) > MAX_WHOLE_BYTES
 
 
-def _long_text(text: str) -> LongString:
+def _encode_text_lazily(text: str) -> LongString:
+    """Split a long string into pieces that are converted to UTF-8 only when they are written."""
+
     def encode(start: int) -> bytes:
         return text[start : start + PIECE_BYTES].encode()
 
@@ -230,21 +258,22 @@ def _long_text(text: str) -> LongString:
     return LongString(Major.TEXT, pieces)
 
 
-def _head(major: Major, argument: int) -> bytes:
+def _header(major: Major, argument: int) -> bytes:
     file = io.BytesIO()
     cbor2.CBOREncoder(file).encode_length(major, argument)
     return file.getvalue()
 
 
-def _without_head(array: bytes, count: int) -> memoryview:
-    return memoryview(array)[len(_head(Major.ARRAY, count)) :]
+def _strip_array_header(array: bytes, count: int) -> memoryview:
+    return memoryview(array)[len(_header(Major.ARRAY, count)) :]
 
 
-def _refuse(encoder: cbor2.CBOREncoder, string: LongString) -> NoReturn:
+def _raise_too_long(encoder: cbor2.CBOREncoder, string: LongString) -> NoReturn:
     raise _TooLong
 
 
 def _encode_text(encoder: cbor2.CBOREncoder, text: str) -> None:
+    """Write a string as CBOR, raising `_TooLong` before copying it if it exceeds a batch."""
     if len(text) > MAX_BATCH_BYTES:
         raise _TooLong
 

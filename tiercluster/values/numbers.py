@@ -1,4 +1,4 @@
-"""Checks for numeric arguments; the error names the argument."""
+"""Validates numeric arguments, with error messages that name the argument."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def period(name: str, value: Duration) -> float:
 
 
 def integer(name: str, value: int, least: int = MIN_INT) -> int:
-    """Validate the argument called ``name`` as an integer of at most 64 bits."""
+    """Validate the argument called ``name`` as a 64-bit integer that is at least ``least``."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be an integer, not {value!r}")
     if not MIN_INT <= value <= MAX_INT:

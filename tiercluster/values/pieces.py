@@ -1,4 +1,4 @@
-"""The pieces of an encoded value, some of which are made only when they are written.
+"""Represents an encoded value as a list of pieces, some of which are produced only on demand.
 
 Encoding a large value all at once would need as much memory again as the value itself. So an
 encoded value is a list of pieces. A piece is either a buffer, such as the memory of an array, or a
@@ -21,7 +21,7 @@ Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
 
 PIECE_BYTES: Final = 2**20  # the usual size of a deferred piece
 
-_CHANGED = "the value was changed while it was being stored; store a copy of it instead"
+_CHANGED_MESSAGE = "the value was changed while it was being stored; store a copy of it instead"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ Piece = Buffer | Deferred
 
 
 def view_of(piece: Piece) -> memoryview:
-    """Return the bytes of a piece, making them if the piece is deferred.
+    """Return the bytes of a piece, encoding them now if the piece is deferred.
 
     Raises:
         CannotWrite: Another thread or task has changed the value since it was encoded.
@@ -64,11 +64,11 @@ def view_of(piece: Piece) -> memoryview:
     try:
         data = piece.make()
     except (TypeError, ValueError, struct.error) as error:
-        raise CannotWrite(_CHANGED) from error
+        raise CannotWrite(_CHANGED_MESSAGE) from error
 
-    has_changed = piece.checksum is not None and piece.checksum != xxh3_64_intdigest(data)
-    if has_changed or len(data) != piece.size_bytes:
-        raise CannotWrite(_CHANGED)
+    has_other_checksum = piece.checksum is not None and piece.checksum != xxh3_64_intdigest(data)
+    if has_other_checksum or len(data) != piece.size_bytes:
+        raise CannotWrite(_CHANGED_MESSAGE)
     return memoryview(data)
 
 
@@ -78,14 +78,18 @@ def joined(pieces: Sequence[Piece]) -> bytes:
 
 
 def views_for_sampling(pieces: Sequence[Piece], step_bytes: int) -> Iterator[memoryview]:
-    """Yield every buffer, but only about one deferred piece in each ``step_bytes``."""
-    skipped_bytes = step_bytes
+    """Yield the contents of the pieces, for a caller that only looks at samples of them.
+
+    Ordinary buffers cost nothing, so all of them are yielded. Deferred pieces have to be encoded
+    first, so only about one of them is yielded for every ``step_bytes``.
+    """
+    bytes_since_sample = step_bytes  # so that the first deferred piece is included
     for piece in pieces:
         if not isinstance(piece, Deferred):
             yield memoryview(piece)
             continue
 
-        if skipped_bytes >= step_bytes:
-            skipped_bytes = 0
+        if bytes_since_sample >= step_bytes:
+            bytes_since_sample = 0
             yield view_of(piece)
-        skipped_bytes += len(piece)
+        bytes_since_sample += len(piece)

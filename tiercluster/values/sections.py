@@ -1,9 +1,9 @@
-"""A value in sections, so that its arrays are neither copied to be sent nor to be read.
+"""Lays out a value and its arrays as aligned sections, so that the arrays need not be copied.
 
     length | padding | the value without its arrays | length | padding | an array | ...
 
-A length has 8 bytes, and each section starts at a multiple of `ALIGNMENT`. The first section uses
-the others once each, in their order: so no two arrays share memory, and none is made twice.
+A length has 8 bytes, and each section starts at a multiple of `ALIGNMENT`. The first section refers
+to each of the others once, in order. So no two arrays share memory, and none is decoded twice.
 """
 
 from __future__ import annotations
@@ -43,15 +43,22 @@ class Section:
 
 
 def join(sections: Iterable[Sequence[P]]) -> list[P | bytes]:
-    """Return the buffers of a whole value: each section, preceded by its length and padding."""
-    joined: list[P | bytes] = []
-    end = 0
+    """Return the buffers of a whole value: each section, preceded by its length and padding.
+
+    Args:
+        sections: The buffers of each section. They are passed on without being copied.
+    """
+    output: list[P | bytes] = []
+    previous_end = 0
     for buffers in sections:
-        size = sum(map(len, buffers))
-        start = _start_after(end)
-        joined += (_LENGTH.pack(size).ljust(start - end, b"\0"), *filter(len, buffers))
-        end = start + size
-    return joined
+        size_bytes = sum(map(len, buffers))
+        start = _next_section_start(previous_end)
+        header = _LENGTH.pack(size_bytes).ljust(start - previous_end, b"\0")
+
+        output.append(header)
+        output.extend([buffer for buffer in buffers if len(buffer) > 0])
+        previous_end = start + size_bytes
+    return output
 
 
 def split(data: Buffer) -> Iterator[memoryview]:
@@ -60,33 +67,51 @@ def split(data: Buffer) -> Iterator[memoryview]:
     A section is copied only if it is read-only or misaligned in ``data``.
 
     Raises:
-        ValueError: The caller takes more sections than there are.
+        ValueError: The caller asks for more sections than there are.
     """
-    whole = memoryview(data)
-    for start, end in spans(whole):
-        section = whole[start:end]
-        yield section if _is_usable(section) else memoryview(bytearray(section))
+    view = memoryview(data)
+    for start, end in spans(view):
+        section = view[start:end]
+        if _is_writable_and_aligned(section):
+            yield section
+        else:
+            yield memoryview(bytearray(section))
 
 
 def spans(data: Sliceable) -> Iterator[tuple[int, int]]:
     """Yield the start and end offset of each length-prefixed section of a serialized value.
 
-    Asking for more sections than there are raises ValueError.
+    The caller is expected to know how many sections there are.
+
+    Raises:
+        ValueError: The caller asks for more sections than there are.
     """
-    end = 0
-    while (start := _start_after(end)) <= len(data):
-        end = start + _LENGTH.unpack(data[end : end + _LENGTH.size])[0]
+    previous_end = 0
+    while True:
+        start = _next_section_start(previous_end)
+        if start > len(data):
+            break
+
+        (size_bytes,) = _LENGTH.unpack(data[previous_end : previous_end + _LENGTH.size])
+        end = start + size_bytes
         if end > len(data):
             break
+
         yield start, end
+        previous_end = end
+
     raise ValueError("the value is cut off")
 
 
-def _start_after(end: int) -> int:
-    return end + _LENGTH.size + -(end + _LENGTH.size) % ALIGNMENT
+def _next_section_start(previous_end: int) -> int:
+    """Return the first aligned offset that leaves room for a length after the previous section."""
+    length_end = previous_end + _LENGTH.size
+    padding_bytes = -length_end % ALIGNMENT
+    return length_end + padding_bytes
 
 
-def _is_usable(section: memoryview) -> bool:
-    if section.readonly or not section:
+def _is_writable_and_aligned(section: memoryview) -> bool:
+    if section.readonly or len(section) == 0:  # ctypes cannot take the address of either.
         return False
-    return ctypes.addressof(ctypes.c_char.from_buffer(section)) % MIN_ALIGNMENT == 0
+    address = ctypes.addressof(ctypes.c_char.from_buffer(section))
+    return address % MIN_ALIGNMENT == 0

@@ -1,25 +1,28 @@
-"""Values to bytes and back; the flags byte of an entry names its encoding.
+"""Converts values to the bytes of a cache entry and back, and wraps them with their metadata.
 
-The upper half of that byte says how much the entry matters: `PERSISTENT`, and its `COST`.
-A writer sets it, and it stays with every copy of the entry, but readers of values never see it.
+Every entry has a flags byte. Its lower half is the `Encoding` of the value. Its upper half says how
+much the entry matters: whether it is `PERSISTENT`, and its `COST`. The writer sets the upper half,
+which stays with every copy of the entry, but is removed before a value is decoded.
 
-Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
-the owner can increment them. The stored flag decides how a value is read, but the writer chooses
-that flag. So a client reads only the encodings that `_READABLE` lists for its serializer.
+Integers of up to 64 bits are stored as ASCII decimals, whatever the serializer, so that a node can
+increment them. The encoding decides how a value is read, but the writer chooses it. So a client
+accepts only the encodings that `_READABLE_ENCODINGS` lists for its serializer.
 
 A value with arrays is stored in `sections`, and has an encoding of its own.
 
-A value that has tags, or took time to compute, is stored in an envelope:
+A value that has metadata, such as tags or a computing time, is stored in an *envelope*:
 
-    flags of the value | number of tags | seconds to make it | tag, token | ... | value
+    flags of the value | number of tags | computing time | tag, token | ... | value
 
-The result of a cached function may also have a *trace* of what it has read (`memoize/inputs`).
-The number of tags then has the bit `_TRACED`, and the end is: size of the value | value | trace.
+The result of a cached function may also have a *trace*, the record of the inputs that it has read
+(see `memoize/inputs`). The number of tags then has the bit `_HAS_TRACE`, and the envelope ends:
 
-The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code cannot
-read them, and so cannot serve a value whose tags were invalidated.
+    ... | size of the value | value | trace
 
-A value that does not fit one entry is `Large`: it is stored in files (`operations/parts.py`).
+The encoding of such an entry is `ENVELOPE`. Only the `calls` package opens envelopes. Other code
+cannot read them, and so cannot serve a value whose tags were invalidated.
+
+A value that does not fit one entry is `Large`, and is stored in files (`operations/parts.py`).
 """
 
 from __future__ import annotations
@@ -58,11 +61,8 @@ K = TypeVar("K")
 TTL = Duration | None  # None: never expires; <= 0: expires at once
 MAX_INT: Final = 2**63 - 1
 MIN_INT: Final = -(2**63)
-_ALL_BYTES = frozenset((bytes,))
-_DECIMAL = re.compile(rb"-?[0-9]{1,20}")
-_ESCAPE = re.compile(rb'\\["\\]')
-_SQUARE_BRACKETS = bytes.maketrans(b"{}", b"[]")
-_NOT_MARKS = bytes(set(range(256)) - set(b'[]{}"'))
+_BYTES_TYPE = frozenset((bytes,))
+_DECIMAL_INTEGER = re.compile(rb"-?[0-9]{1,20}")
 
 
 class Default(Enum):
@@ -79,13 +79,18 @@ DEFAULT: Final = Default.DEFAULT
 
 
 def seconds(ttl: TTL) -> float | None:
-    """Convert a TTL to seconds, as on the wire; None: it never expires."""
+    """Convert a TTL to seconds within the range that nodes accept, or to None if it never ends."""
     if ttl is None:
         return None
-    ttl = duration_argument("a TTL", ttl)
-    if ttl != ttl:
+
+    ttl_s = duration_argument("a TTL", ttl)
+    if ttl_s != ttl_s:  # `math.isnan` would overflow on a huge integer.
         raise ValueError("a TTL cannot be NaN")
-    return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
+    if ttl_s == math.inf:
+        return None
+
+    capped_s = min(ttl_s, MAX_TTL_S)
+    return float(max(capped_s, -1))  # All negative TTLs mean the same: already expired.
 
 
 class Encoding(IntEnum):
@@ -98,7 +103,7 @@ class Encoding(IntEnum):
     PICKLE = 4
     CUSTOM = 5
     ENVELOPE = 6  # another encoding, wrapped with metadata
-    MANIFEST = 7  # of a large value; only inside an envelope
+    MANIFEST = 7  # describes the files of a large value; occurs only inside an envelope
     CBOR_SECTIONS = 9
     PICKLE_SECTIONS = 10
     SIGNED = 11  # a pickle that only a cached function loads: see `signed`
@@ -119,11 +124,11 @@ COST_SHIFT: Final = 4
 ENCODING: Final = 0x0F
 TO_ENCODINGS: Final = bytes(flags & ENCODING for flags in range(256))  # for `bytes.translate`
 
-COSTLY_S: Final = 0.1  # a value that took less counts as having no cost
-# The least cost of each class after the first: 0.1 s, 0.5 s, and so on to 26 minutes.
-_LEAST_COSTS_S = tuple(COSTLY_S * 5**step for step in range(COST >> COST_SHIFT))
-# The typical cost of each class.
-COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))
+COSTLY_S: Final = 0.1  # A value that was computed faster than this is treated as having no cost.
+# The lower bound of each cost class after the first: 0.1 s, 0.5 s, and so on up to 26 minutes.
+_COST_THRESHOLDS_S = tuple(COSTLY_S * 5**step for step in range(COST >> COST_SHIFT))
+# The typical cost of each class, which is the geometric mean of its bounds.
+COSTS_S: Final = (0.0, *(threshold_s * math.sqrt(5) for threshold_s in _COST_THRESHOLDS_S))
 
 
 def needs_writable_buffer(flags: int, size_bytes: int) -> bool:
@@ -133,7 +138,7 @@ def needs_writable_buffer(flags: int, size_bytes: int) -> bool:
 
 def cost_flags(cost_s: float) -> int:
     """Encode a value's computing time, on a logarithmic scale, as bits for its flags byte."""
-    return bisect_right(_LEAST_COSTS_S, cost_s) << COST_SHIFT
+    return bisect_right(_COST_THRESHOLDS_S, cost_s) << COST_SHIFT
 
 
 # --- Serializers ----------------------------------------------------------------------------------
@@ -159,7 +164,7 @@ class _InPieces(NamedTuple):
     flags: int
 
 
-class _Bytes:
+class _BytesSerializer:
     def dumps(self, value: Any) -> bytes:
         if not isinstance(value, bytes | bytearray | memoryview):
             raise TypeError("the bytes serializer takes bytes (and 64-bit integers) only")
@@ -169,7 +174,14 @@ class _Bytes:
         return data
 
 
-class _Json:
+# --- JSON -----------------------------------------------------------------------------------------
+
+_ESCAPED_QUOTE_OR_BACKSLASH = re.compile(rb'\\["\\]')
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_ALL_BUT_BRACKETS_AND_QUOTES = bytes(set(range(256)) - set(b'[]{}"'))
+
+
+class _JsonSerializer:
     def dumps(self, value: Any) -> bytes:
         shapes.check_json(value)
         return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
@@ -186,46 +198,98 @@ def _check_json_depth(data: bytes) -> None:
     """
     if len(data) <= shapes.MAX_DEPTH:
         return
-    if b"\\" in data:
-        data = _ESCAPE.sub(b"", data)
-    marks = data.translate(_SQUARE_BRACKETS, _NOT_MARKS).replace(b'""', b"")
-    brackets = b"".join(marks.split(b'"')[::2])  # those outside of strings
+
+    # Each pass removes the innermost level of nesting, so "[[][]]" becomes "[]", and then "".
+    brackets = _structural_brackets(data)
     for _ in range(shapes.MAX_DEPTH):
-        if not (brackets := brackets.replace(b"[]", b"")):  # removes the innermost level
+        brackets = brackets.replace(b"[]", b"")
+        if not brackets:
             return
+
     raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
 
 
-MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes time quadratic in its length
-# The patterns of the CBOR header of an integer of 256 bytes or more, by their first byte.
-_LONG_INT_HEADS = {tag: re.compile(b"%c[\x59\x5a]" % tag) for tag in (0xC2, 0xC3)}
+def _structural_brackets(json_data: bytes) -> bytes:
+    """Reduce JSON to the brackets outside its strings: ``{"a[": [1]}`` gives ``[[]]``.
 
-
-def _may_hold_long_int(data: bytes) -> bool:
-    """Return whether the CBOR may contain an oversized integer, by searching for its header.
-
-    The header's first byte is sought first, which is far quicker and rules out most text.
+    This uses only bulk operations on bytes, because a loop in Python would be too slow.
     """
-    end = len(data) - MAX_BIG_INT_BYTES  # an oversized integer cannot start later than this
-    return any(tag in data and head.search(data, 0, end) for tag, head in _LONG_INT_HEADS.items())
+    # Remove escape sequences, so that every remaining quote begins or ends a string.
+    if b"\\" in json_data:
+        json_data = _ESCAPED_QUOTE_OR_BACKSLASH.sub(b"", json_data)
+
+    punctuation = json_data.translate(_BRACES_TO_BRACKETS, delete=_ALL_BUT_BRACKETS_AND_QUOTES)
+    punctuation = punctuation.replace(b'""', b"")  # Most strings are empty by now.
+
+    # The parts between the quotes are alternately outside and inside a string.
+    outside_strings = punctuation.split(b'"')[::2]
+    return b"".join(outside_strings)
 
 
-def _big_int(item: Any) -> int:
-    if type(item) is not bytes or len(item) > MAX_BIG_INT_BYTES:
+# --- CBOR -----------------------------------------------------------------------------------------
+
+MAX_BIG_INT_BYTES: Final = 1024  # Arithmetic on an integer takes time quadratic in its length.
+
+# A big integer begins with the byte C2 or, if it is negative, C3. If it has 256 bytes or more, the
+# next byte is 59 or 5A.
+_LONG_INT_PATTERNS = {first: re.compile(b"%c[\x59\x5a]" % first) for first in (0xC2, 0xC3)}
+
+
+def _may_contain_oversized_int(data: bytes) -> bool:
+    """Return whether the CBOR may contain an oversized integer, by searching for its header."""
+    last_start = len(data) - MAX_BIG_INT_BYTES  # An oversized integer cannot start any later.
+    for first_byte, pattern in _LONG_INT_PATTERNS.items():
+        # Looking for a single byte is far quicker than the pattern, and rules out most text.
+        if first_byte in data and pattern.search(data, 0, last_start):
+            return True
+    return False
+
+
+def _check_int_sizes(data: bytes) -> None:
+    """Raise ValueError if freshly encoded CBOR has an integer that is too long to be read back."""
+    if len(data) <= MAX_BIG_INT_BYTES or not _may_contain_oversized_int(data):
+        return
+
+    # This is rare, so a trial decoding costs less than examining every integer of every value.
+    try:
+        _load_cbor(data, _DECODERS_WITHOUT_OBJECTS)
+    except cbor2.CBORDecodeError as error:
+        raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
+
+
+def _decode_big_int(content: Any) -> int:
+    if type(content) is not bytes or len(content) > MAX_BIG_INT_BYTES:
         raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
-    return int.from_bytes(item, "big")
+    return int.from_bytes(content, "big")
 
 
-def _negative_big_int(item: Any) -> int:
-    return -1 - _big_int(item)
+def _decode_negative_big_int(content: Any) -> int:
+    return -1 - _decode_big_int(content)
 
 
-def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
-    first, second = require_type(list, item)
-    return require_type(kind, first), require_type(kind, second)
+def _decode_datetime(content: Any) -> datetime:
+    return datetime.fromisoformat(checked_text(content))
 
 
-class _Tags(dict[int, Any]):
+def _decode_fraction(content: Any) -> Fraction:
+    numerator, denominator = require_type(list, content)
+    return Fraction(require_type(int, numerator), require_type(int, denominator))
+
+
+def _decode_complex(content: Any) -> complex:
+    real, imaginary = require_type(list, content)
+    return complex(require_type(float, real), require_type(float, imaginary))
+
+
+def _decode_uuid(content: Any) -> UUID:
+    return UUID(bytes=require_type(bytes, content))
+
+
+def _decode_set(content: Any) -> set[Any]:
+    return set(checked_keys(require_type(list, content)))
+
+
+class _TagDecoders(dict[int, Any]):
     """The decoders of the allowed CBOR tags. Any other tag raises ValueError.
 
     After a KeyError, cbor2 would use its own decoders, which are unsafe. With references, a few
@@ -236,51 +300,62 @@ class _Tags(dict[int, Any]):
     def __missing__(self, tag: int) -> NoReturn:
         raise ValueError(f"the CBOR tag {tag} is not allowed in a value")
 
-    def plus(self, readers: Mapping[int, Callable[[Any], Any]]) -> _Tags:
+    def extended_with(self, functions: Mapping[int, Callable[[Any], Any]]) -> _TagDecoders:
         """Return a copy with additional decoders, each of which takes the content of its tag."""
-        return _Tags({**self, **{tag: _decoder(read) for tag, read in readers.items()}})
+        decoders = _TagDecoders(self)
+        for tag, decode in functions.items():
+            decoders[tag] = _as_cbor2_decoder(decode)
+        return decoders
 
 
-def _decoder(read: Callable[[Any], Any]) -> Any:
-    """Wrap a tag's reader in the form that cbor2 calls fastest, saving half a microsecond."""
-    return cbor2.shareable_decoder(lambda immutable: (None, read))
+def _as_cbor2_decoder(decode: Callable[[Any], Any]) -> Any:
+    """Wrap a function in the form that cbor2 calls fastest, saving half a microsecond per tag."""
+    return cbor2.shareable_decoder(lambda immutable: (None, decode))
 
 
-_DECODERS = _Tags().plus(
+# The numbers are from IANA's registry of CBOR tags.
+_DECODERS = _TagDecoders().extended_with(
     {
-        0: lambda item: datetime.fromisoformat(checked_text(item)),
-        2: _big_int,
-        3: _negative_big_int,
-        shapes.NAMED: shapes.read_named,
-        30: lambda item: Fraction(*_pair_of(int, item)),
-        37: lambda item: UUID(bytes=require_type(bytes, item)),
-        258: lambda item: set(checked_keys(require_type(list, item))),
-        1004: date.fromisoformat,  # takes only a string of at most ten characters
-        43000: lambda item: complex(*_pair_of(float, item)),
+        0: _decode_datetime,
+        2: _decode_big_int,
+        3: _decode_negative_big_int,
+        shapes.NAMED: shapes.decode_named_object,
+        30: _decode_fraction,
+        37: _decode_uuid,
+        258: _decode_set,
+        1004: date.fromisoformat,  # accepts only a string of at most ten characters
+        43000: _decode_complex,
     }
 )
-_WITHOUT_NAMED = _DECODERS.plus({shapes.NAMED: lambda item: None})
-MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to copy
+_DECODERS_WITHOUT_OBJECTS = _DECODERS.extended_with({shapes.NAMED: lambda content: None})
 
 
-def _load_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
+def _load_cbor(data: Buffer, decoders: _TagDecoders = _DECODERS) -> Any:
+    """Decode untrusted CBOR, allowing only the tags in ``decoders`` and limited nesting."""
     if type(data) is not bytes:
-        return _consume_cbor(data, decoders)
+        return _load_cbor_buffer(data, decoders)
+
     return cbor2.loads(
         data,
         semantic_decoders=decoders,
         max_depth=shapes.MAX_CONTAINERS,
         allow_indefinite=False,
-        strict_hashable_types=True,  # the keys of a map are strings or bytes
+        strict_hashable_types=True,  # The keys of a map must be strings or bytes.
     )
 
 
-def _consume_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
-    """Decode CBOR. A long, writable buffer is freed meanwhile, and cannot be used again."""
-    if type(data) is not memoryview or data.readonly or len(data) <= MAX_WHOLE_BYTES:
+def _load_cbor_buffer(data: Buffer, decoders: _TagDecoders) -> Any:
+    """Decode untrusted CBOR from any buffer.
+
+    To save memory, a long and writable buffer is freed while it is read, and cannot be used again.
+    """
+    can_be_freed = type(data) is memoryview and not data.readonly
+    if not can_be_freed or len(data) <= MAX_WHOLE_BYTES:
         return _load_cbor(bytes(data), decoders)
+
+    reader = ConsumingReader(cast(memoryview, data))
     return cbor2.load(
-        cast(IO[bytes], ConsumingReader(data)),
+        cast(IO[bytes], reader),
         semantic_decoders=decoders,
         max_depth=shapes.MAX_CONTAINERS,
         allow_indefinite=False,
@@ -288,36 +363,38 @@ def _consume_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
     )
 
 
-def _refuse_long_ints(data: bytes) -> None:
-    """Raise ValueError if the CBOR has an integer that a reader would refuse."""
-    if len(data) > MAX_BIG_INT_BYTES and _may_hold_long_int(data):
-        try:  # rare, and cheaper than a look at each integer of each value
-            _load_cbor(data, _WITHOUT_NAMED)
-        except cbor2.CBORDecodeError as error:
-            raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
+def _load_cbor_sections(data: Buffer) -> Any:
+    """Decode a value whose first section is CBOR, and whose other sections are its arrays."""
+    remaining_sections = sections.split(data)
+    cbor = next(remaining_sections)
+
+    decode_object = partial(shapes.decode_named_object_or_section, remaining_sections)
+    return _load_cbor_buffer(cbor, _DECODERS.extended_with({shapes.NAMED: decode_object}))
 
 
-class _Cbor:
+class _CborSerializer:
     def dumps(self, value: Any) -> bytes | _InPieces:
+        """Encode a value as CBOR. Its arrays, if it has any, follow the CBOR as `sections`."""
         arrays: list[Section] = []
-        data = shapes.dumps(value, arrays, _refuse_long_ints)
+        cbor = shapes.dumps(value, sections=arrays, check=_check_int_sizes)
         if not arrays:
-            return data if isinstance(data, bytes) else _InPieces(data, int(Encoding.CBOR))
-        first: Sequence[Piece] = [data] if isinstance(data, bytes) else data
-        buffers = sections.join([first, *(array.buffers() for array in arrays)])
-        return _InPieces(buffers, int(Encoding.CBOR_SECTIONS))
+            return cbor if isinstance(cbor, bytes) else _InPieces(cbor, int(Encoding.CBOR))
+
+        cbor_pieces: Sequence[Piece] = [cbor] if isinstance(cbor, bytes) else cbor
+        array_pieces = [array.buffers() for array in arrays]
+        return _InPieces(sections.join([cbor_pieces, *array_pieces]), int(Encoding.CBOR_SECTIONS))
 
     loads = staticmethod(_load_cbor)
 
 
-def _load_cbor_sections(data: Buffer) -> Any:
-    found = sections.split(data)
-    named = partial(shapes.read_named_with, found)
-    return _consume_cbor(next(found), _DECODERS.plus({shapes.NAMED: named}))
+# --- Pickle ---------------------------------------------------------------------------------------
+
+MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # A smaller buffer is cheaper to copy.
 
 
-class _Pickle:
+class _PickleSerializer:
     def dumps(self, value: Any) -> bytes | _InPieces:
+        """Pickle a value. Its large buffers, if it has any, follow the pickle as `sections`."""
         arrays: list[list[Buffer]] = []
         data = pickle.dumps(value, protocol=5, buffer_callback=partial(stays_in_band, arrays))
         if not arrays:
@@ -337,45 +414,81 @@ def stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bo
     raw = buffer.raw()
     if len(raw) < MIN_PICKLE_SECTION_BYTES:
         return True
+
     arrays.append([raw])
     return False
 
 
 def _load_pickle_sections(data: Buffer) -> Any:
-    found = sections.split(data)
-    return pickle.loads(next(found), buffers=found)  # noqa: S301 - as above
+    """Load a pickle from the first section. The other sections are its out-of-band buffers."""
+    remaining_sections = sections.split(data)
+    stream = next(remaining_sections)
+    return pickle.loads(stream, buffers=remaining_sections)  # noqa: S301 - as above
 
 
-_BUILT_IN: dict[str, tuple[Encoding, Serializer | _Cbor | _Pickle]] = {
-    "bytes": (Encoding.RAW, _Bytes()),
-    "cbor": (Encoding.CBOR, _Cbor()),
-    "json": (Encoding.JSON, _Json()),
-    "pickle": (Encoding.PICKLE, _Pickle()),
+# --- Codecs ---------------------------------------------------------------------------------------
+
+_AnySerializer = Serializer | _CborSerializer | _PickleSerializer
+
+_BUILT_IN_SERIALIZERS: dict[str, tuple[Encoding, _AnySerializer]] = {
+    "bytes": (Encoding.RAW, _BytesSerializer()),
+    "cbor": (Encoding.CBOR, _CborSerializer()),
+    "json": (Encoding.JSON, _JsonSerializer()),
+    "pickle": (Encoding.PICKLE, _PickleSerializer()),
 }
-_READERS: dict[Encoding, Callable[[Any], Any]] = {
-    **{flags: serializer.loads for flags, serializer in _BUILT_IN.values()},
+_BUILT_IN_READERS: dict[Encoding, Callable[[Any], Any]] = {
+    **{encoding: serializer.loads for encoding, serializer in _BUILT_IN_SERIALIZERS.values()},
     Encoding.CBOR_SECTIONS: _load_cbor_sections,
     Encoding.PICKLE_SECTIONS: _load_pickle_sections,
 }
-_WITHOUT_PICKLE = (Encoding.RAW, Encoding.JSON, Encoding.CBOR, Encoding.CBOR_SECTIONS)
+_SAFE_ENCODINGS = (Encoding.RAW, Encoding.JSON, Encoding.CBOR, Encoding.CBOR_SECTIONS)
 # What a client reads besides integers, by the encoding that it writes.
-_READABLE: dict[Encoding, tuple[Encoding, ...]] = {
+_READABLE_ENCODINGS: dict[Encoding, tuple[Encoding, ...]] = {
     Encoding.RAW: (Encoding.RAW,),
     Encoding.JSON: (Encoding.JSON,),
-    Encoding.CBOR: _WITHOUT_PICKLE,
-    Encoding.PICKLE: (*_WITHOUT_PICKLE, Encoding.PICKLE, Encoding.PICKLE_SECTIONS),
-    Encoding.CUSTOM: (*_WITHOUT_PICKLE, Encoding.CUSTOM),
+    Encoding.CBOR: _SAFE_ENCODINGS,
+    Encoding.PICKLE: (*_SAFE_ENCODINGS, Encoding.PICKLE, Encoding.PICKLE_SECTIONS),
+    Encoding.CUSTOM: (*_SAFE_ENCODINGS, Encoding.CUSTOM),
 }
+
+
+def _get_built_in_serializer(name: str) -> tuple[Encoding, _AnySerializer]:
+    if name not in _BUILT_IN_SERIALIZERS:
+        choices = ", ".join(sorted(_BUILT_IN_SERIALIZERS))
+        raise ValueError(
+            f"unknown serializer {name!r}: {choices}, or an object with dumps and loads"
+        )
+    return _BUILT_IN_SERIALIZERS[name]
+
+
+def _check_custom_serializer(serializer: object) -> None:
+    for method in ("dumps", "loads"):
+        if not callable(getattr(serializer, method, None)):
+            raise TypeError("a serializer must be a name or an object with dumps and loads")
+
+
+def _describe_encoding(flags: int) -> str:
+    """Return the name by which users know the serializer that wrote a value with these flags."""
+    if flags == RAW:
+        return "bytes"
+    if flags == SIGNED:
+        return "pickle, which only its cached function loads"
+    if flags in list(Encoding):
+        return Encoding(flags).name.lower().removesuffix("_sections")
+    return f"flags {flags}"
 
 
 class ValueCodec:
     """How one client encodes and decodes values.
 
-    The methods take the entry's ``encoded_key`` only for subclasses that sign values. A value above
-    ``max_entry_bytes`` is encoded as `Large`.
+    The methods take the entry's ``encoded_key`` only for subclasses that sign values.
+
+    Attributes:
+        name: The name of the serializer, for error messages.
+        max_entry_bytes: The size above which a value is encoded as `Large`, to be stored in files.
     """
 
-    __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "max_entry_bytes", "name")
+    __slots__ = ("_dumps", "_encoding", "_readers", "_stores_raw_bytes", "max_entry_bytes", "name")
     signs: ClassVar[bool] = False
 
     def __init__(self, serializer: str | Serializer) -> None:
@@ -385,27 +498,24 @@ class ValueCodec:
             ValueError: The name is unknown.
             TypeError: The object lacks ``dumps`` or ``loads``.
         """
+        implementation: _AnySerializer
         if isinstance(serializer, str):
-            if serializer not in _BUILT_IN:
-                raise ValueError(
-                    f"unknown serializer {serializer!r}: {', '.join(sorted(_BUILT_IN))}, "
-                    "or an object with dumps and loads"
-                )
+            self._encoding, implementation = _get_built_in_serializer(serializer)
             self.name = serializer
-            self._encoding, chosen = _BUILT_IN[serializer]
         else:
-            if not callable(getattr(serializer, "dumps", None)) or not callable(
-                getattr(serializer, "loads", None)
-            ):
-                raise TypeError("a serializer must be a name or an object with dumps and loads")
-            self.name = type(serializer).__name__
+            _check_custom_serializer(serializer)
             self._encoding = Encoding.CUSTOM
-            chosen = serializer
-        self._dumps: Callable[[Any], bytes | _InPieces] = chosen.dumps
-        readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
-        self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
+            implementation = serializer
+            self.name = type(serializer).__name__
+
         self.max_entry_bytes = MAX_VALUE_BYTES
-        self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+        self._dumps: Callable[[Any], bytes | _InPieces] = implementation.dumps
+        self._stores_raw_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+
+        # Limit what can be read, so that a client that did not ask for pickle never loads one.
+        all_readers = {**_BUILT_IN_READERS, Encoding.CUSTOM: implementation.loads}
+        readable_encodings = _READABLE_ENCODINGS[self._encoding]
+        self._readers = {int(encoding): all_readers[encoding] for encoding in readable_encodings}
 
     @property
     def is_built_in(self) -> bool:
@@ -423,23 +533,35 @@ class ValueCodec:
         return ValueCodec(serializer)
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
-        """Encode a value into its bytes (or `Large`) and flags; SerializationError on failure."""
-        kind = type(value)
-        if kind is int and MIN_INT <= value <= MAX_INT:
+        """Serialize a value, and return the data and the flags of its cache entry.
+
+        If the value does not fit one entry, the data is a `Large`, to be stored in files.
+
+        Raises:
+            CannotWrite: The serializer does not support the value.
+        """
+        value_type = type(value)
+
+        # Integers are stored as decimal text, so that a node can increment them.
+        if value_type is int and MIN_INT <= value <= MAX_INT:
             return b"%d" % value, INT
-        if kind is bytes and self._takes_bytes:
+
+        if value_type is bytes and self._stores_raw_bytes:
             data = value
             flags = RAW
         else:
             data = self._serialize(value)
             flags = int(self._encoding)
-            if type(data) is _InPieces:
-                return self._assembled(*data)
+            if type(data) is _InPieces:  # The value is long, or contains arrays.
+                return self._assemble_entry(data.buffers, data.flags)
+
         if len(data) > self.max_entry_bytes:
-            return Large((data,), flags), ENVELOPE
+            # The entry itself will only be an envelope that describes the files.
+            return Large(buffers=(data,), flags=flags), ENVELOPE
         return data, flags
 
-    def _assembled(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
+    def _assemble_entry(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
+        """Turn the pieces of a value into an entry. A subclass may choose to use files sooner."""
         return as_entry(buffers, flags, self.max_entry_bytes)
 
     def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Piece], int]:
@@ -448,27 +570,36 @@ class ValueCodec:
         The buffers of a large value may be its arrays' own memory, and change if the arrays do.
         """
         data, flags = self.encode(value, encoded_key)
-        return (data.buffers, data.flags) if isinstance(data, Large) else ((data,), flags)
+        if isinstance(data, Large):
+            return data.buffers, data.flags
+        return (data,), flags
 
     def encode_many(
         self, values: Collection[Any], encoded_keys: Sequence[bytes]
     ) -> tuple[Sequence[bytes | Large], bytes]:
         """Encode many values. Return the data of each, and their flags as one byte per value."""
-        if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
-            datas = tuple(values)
-            if max(map(len, datas), default=0) <= self.max_entry_bytes:
-                return datas, RAW_FLAGS * len(datas)
-        encoded = list(map(self.encode, values))
-        return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
+        # Fast path: bytes that fit an entry are stored as they are, without a call for each value.
+        if self._stores_raw_bytes and _BYTES_TYPE.issuperset(map(type, values)):
+            payloads = tuple(values)
+            largest_bytes = max(map(len, payloads), default=0)
+            if largest_bytes <= self.max_entry_bytes:
+                return payloads, RAW_FLAGS * len(payloads)
+
+        entries = [self.encode(value) for value in values]
+        all_data = [data for data, _ in entries]
+        all_flags = bytes([flags for _, flags in entries])
+        return all_data, all_flags
 
     def _serialize(self, value: Any) -> bytes | _InPieces:
+        """Call the serializer, and turn any failure of it into `CannotWrite`."""
         try:
             data = self._dumps(value)
         except Exception as error:
-            raise_wrapped_interrupt(error)
+            raise_wrapped_interrupt(error)  # A library may have wrapped a KeyboardInterrupt.
             raise CannotWrite(
                 f"{self.name} cannot serialize {type(value).__name__}: {error}"
             ) from error
+
         if not isinstance(data, bytes) and type(data) is not _InPieces:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
@@ -491,28 +622,30 @@ class ValueCodec:
             SerializationError: The bytes do not match the flags, or need a serializer that this
                 client does not have.
         """
+        # Only CBOR and values with arrays can be decoded from any buffer. The rest need bytes.
         if type(data) is not bytes and flags not in IN_SECTIONS and flags != Encoding.CBOR:
             data = bytes(data)
+
         if flags == RAW and RAW in self._readers:
             return data
         if flags == INT:
-            if not _DECIMAL.fullmatch(data):
+            if not _DECIMAL_INTEGER.fullmatch(data):
                 raise SerializationError("stored bytes are not a valid integer")
             return int(data)
+
         reader = self._readers.get(flags)
         if reader is None:
-            name = Encoding(flags).name.lower() if flags in list(Encoding) else f"flags {flags}"
-            name = "bytes" if flags == RAW else name.removesuffix("_sections")
-            name = "pickle, which only its cached function loads" if flags == SIGNED else name
+            written_with = _describe_encoding(flags)
             raise SerializationError(
-                f"the value was written with {name}; this client reads {self.name}"
+                f"the value was written with {written_with}; this client reads {self.name}"
             )
+
         try:
             return reader(data)
         except Exception as error:
-            raise_wrapped_interrupt(error)
-            why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
-            raise SerializationError(f"stored bytes cannot be deserialized: {why}") from error
+            raise_wrapped_interrupt(error)  # A library may have wrapped a KeyboardInterrupt.
+            cause = error.__cause__ or error  # cbor2 wraps the errors of our own decoders.
+            raise SerializationError(f"stored bytes cannot be deserialized: {cause}") from error
 
     def decode_many(
         self,
@@ -521,11 +654,14 @@ class ValueCodec:
         flags: bytes | bytearray,
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
-        """Decode each item of ``datas`` that is not None, giving pairs of key and value.
+        """Decode the results of a batch read, and return a (key, value) pair for each hit.
+
+        Each argument has one item for each key. In ``datas``, None stands for a miss.
 
         Raises:
             SerializationError: An item is unreadable. This is raised after all readable items.
         """
+        # Fast path: if every key was found, and holds plain bytes, there is nothing to decode.
         if flags.count(RAW) == len(flags) and RAW in self._readers and all(datas):
             return zip(keys, datas, strict=True)
         return self._decode_each(keys, datas, flags, encoded_keys)
@@ -537,33 +673,45 @@ class ValueCodec:
         flags: bytes | bytearray,
         encoded_keys: Sequence[bytes],
     ) -> Iterator[tuple[K, Any]]:
-        decode = self.decode
-        failed = None
-        for key, data, flag, encoded_key in zip(keys, datas, flags, encoded_keys, strict=True):
-            if data is None:
+        """Yield a (key, value) pair for each hit of a batch read.
+
+        An unreadable value does not hide the others: the first error is raised only at the end.
+        """
+        decode = self.decode  # Look the method up only once, because batches may be large.
+        first_error = None
+
+        entries = zip(keys, datas, flags, encoded_keys, strict=True)
+        for key, data, entry_flags, encoded_key in entries:
+            if data is None:  # a miss
                 continue
             try:
-                value = decode(data, flag, encoded_key)
+                value = decode(data, entry_flags, encoded_key)
             except SerializationError as error:
-                failed = failed or error
+                if first_error is None:
+                    first_error = error
             else:
                 yield key, value
-        if failed is not None:
-            raise failed
+
+        if first_error is not None:
+            raise first_error
 
 
 # --- Envelopes ------------------------------------------------------------------------------------
 
-MAX_TAGS = 32  # of one entry
+MAX_TAGS = 32  # for one entry
 TOKEN_BYTES = 8
 MAX_HEAD_BYTES = 1024  # see `head_of`; enough for a manifest with all its tags
+
+_FIXED_HEADER = struct.Struct(">BBf")  # the value's flags, the number of tags, the computing time
+_TAG_AND_TOKEN = struct.Struct(f">16s{TOKEN_BYTES}s")
+_VALUE_SIZE = struct.Struct(">I")
+_TAG_COUNT_OFFSET = 1
+_HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
+_INVALID_ENVELOPE_MESSAGE = "stored bytes are not a valid envelope"
+
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
-_NO_TAG = bytes(16)
-_HEAD = struct.Struct(">BBf")
-_TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
-_SIZE = struct.Struct(">I")
-_TRACED = 0x80
-_CLAIM_HEAD = _HEAD.pack(RAW, 1, 0.0) + _NO_TAG
+_CLAIM_TAG_ID = bytes(16)
+_CLAIM_PREFIX = _FIXED_HEADER.pack(RAW, 1, 0.0) + _CLAIM_TAG_ID
 
 Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
 
@@ -580,8 +728,9 @@ class Metadata(NamedTuple):
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
         persist: The ``persist`` argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
-        trace: What a cached function has read to compute the value.
-        busy_s: Passed on to the catalog's record of a cached function's result.
+        trace: The encoded record of the inputs that a cached function read to compute the value.
+        busy_s: How long a cached function would have taken on an idle machine, if that is known. It
+            is not stored in the envelope, but in the catalog of the function's results.
     """
 
     tokens: Tokens = ()
@@ -625,7 +774,8 @@ class Large(NamedTuple):
 
 def as_entry(buffers: Sequence[Piece], flags: int, max_bytes: int) -> tuple[bytes | Large, int]:
     """Join the buffers into an entry's bytes and flags, or wrap them as `Large` if too big."""
-    if sum(map(len, buffers)) > max_bytes:
+    size_bytes = sum(map(len, buffers))
+    if size_bytes > max_bytes:
         return Large(buffers, flags), ENVELOPE
     return joined(buffers), flags
 
@@ -640,44 +790,56 @@ def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
     """
     if isinstance(tags, str | bytes):
         raise TypeError(f"tags must be a list of tags, not {tags!r}")
-    known = tuple(tags)
-    if len(known) > MAX_TAGS:
-        raise ValueError(f"an entry can have at most {MAX_TAGS} tags, not {len(known)}")
-    for tag in known:
-        encode_key(tag)
-    return known
+
+    tags = tuple(tags)
+    if len(tags) > MAX_TAGS:
+        raise ValueError(f"an entry can have at most {MAX_TAGS} tags, not {len(tags)}")
+
+    for tag in tags:
+        encode_key(tag)  # Tags follow the same rules as keys.
+    return tags
 
 
 def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
     """Validate the tags like `checked_tags`, and return their distinct 16-byte ids."""
-    return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
+    ids = [xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)]
+    return tuple(dict.fromkeys(ids))  # Unlike a set, this keeps the order.
 
 
 def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
-    """Attach metadata to an encoded value, and return the entry's data and flags.
+    """Attach metadata to an encoded value, and return the data and the flags of its entry.
 
-    A header (envelope) is added only if there are tags, recorded inputs or a computing time to
-    keep. The value becomes `Large`, to be stored in files, if it then no longer fits an entry.
+    The value is wrapped in an envelope only if there are tags, recorded inputs or a computing time
+    to keep. If it then no longer fits one entry, it becomes `Large`, to be stored in files.
     """
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
-    if not (metadata.tokens or metadata.trace or (metadata.cost_s and metadata.keeps_cost)):
+
+    needs_envelope = metadata.tokens or metadata.trace or (metadata.cost_s and metadata.keeps_cost)
+    if not needs_envelope:
         return data, flags
-    sealed = in_envelope(data, flags, metadata)
-    return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, metadata), ENVELOPE
+
+    envelope = in_envelope(data, flags, metadata)
+    if len(envelope) > MAX_VALUE_BYTES:
+        return Large(buffers=(data,), flags=flags, metadata=metadata), ENVELOPE
+    return envelope, ENVELOPE
 
 
 def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
+    """Return an encoded value, wrapped in an envelope with its metadata."""
     return envelope_head(flags, metadata, len(data)) + data + metadata.trace
 
 
 def envelope_head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
-    """Return what precedes a value of this size in its envelope. Only the trace follows it."""
-    count = len(metadata.tokens)
-    tokens = b"".join([_TAG.pack(*pair) for pair in metadata.tokens])
+    """Return the part of an envelope that precedes a value of ``size_bytes``."""
+    tag_count = len(metadata.tokens)
+    tags = b"".join([_TAG_AND_TOKEN.pack(tag_id, token) for tag_id, token in metadata.tokens])
     if not metadata.trace:
-        return _HEAD.pack(flags, count, metadata.cost_s) + tokens
-    return _HEAD.pack(flags, count | _TRACED, metadata.cost_s) + tokens + _SIZE.pack(size_bytes)
+        return _FIXED_HEADER.pack(flags, tag_count, metadata.cost_s) + tags
+
+    # The trace follows the value, so a reader has to know where the value ends.
+    fixed_header = _FIXED_HEADER.pack(flags, tag_count | _HAS_TRACE, metadata.cost_s)
+    return fixed_header + tags + _VALUE_SIZE.pack(size_bytes)
 
 
 def in_one_entry(value: Large) -> bytes | None:
@@ -687,15 +849,16 @@ def in_one_entry(value: Large) -> bytes | None:
     """
     if value.size_bytes > MAX_VALUE_BYTES:
         return None
+
     head = envelope_head(value.flags, value.metadata, value.size_bytes)
-    entry = joined((head, *value.buffers, value.metadata.trace))
+    entry = joined([head, *value.buffers, value.metadata.trace])
     return entry if len(entry) <= MAX_VALUE_BYTES else None
 
 
 def with_cost(cost: Duration) -> Metadata:
     """Convert a write's ``cost`` argument to metadata; TypeError or ValueError if it is invalid."""
     cost_s = duration_argument("cost", cost)
-    if not cost_s >= 0:
+    if not cost_s >= 0:  # Written this way, the test rejects NaN too.
         raise ValueError(f"cost must be 0 or more seconds, not {cost!r}")
     return Metadata(cost_s=float(min(cost_s, MAX_COST_S)))
 
@@ -713,61 +876,86 @@ def is_manifest(data: bytes, flags: int) -> bool:
 
 
 def head_of(data: bytes, flags: int) -> bytes:
-    """Return an entry's head: the leading bytes that suffice to check whether it is valid.
+    """Return the leading bytes of an entry, which are enough to check whether it is still valid.
 
-    The head is the entry's tags and computing time and, for a large value, the description of its
-    files. It omits a cached result's recorded inputs, and is empty for an entry without metadata.
-    Given a head, this returns it unchanged.
+    This *head* consists of the entry's tags and computing time. For a large value, it also includes
+    the manifest, which describes the value's files. Given a head, this returns it unchanged.
     """
     if flags & ENCODING != ENVELOPE:
-        return b""
-    if len(data) < _HEAD.size:
-        return data
-    count = _HEAD.unpack_from(data)[1]
-    end = _HEAD.size + min(count & ~_TRACED, MAX_TAGS) * _TAG.size
-    if not count & _TRACED:
-        return data[: MAX_HEAD_BYTES if is_manifest(data, flags) else end]
-    size_bytes = int.from_bytes(data[end : end + _SIZE.size]) if is_manifest(data, flags) else 0
-    return data[: min(end + _SIZE.size + size_bytes, MAX_HEAD_BYTES)]
+        return b""  # The entry has no metadata.
+    if len(data) < _FIXED_HEADER.size:
+        return data  # The envelope is malformed, which `unseal` will report.
+
+    count_byte = data[_TAG_COUNT_OFFSET]
+    has_trace = count_byte & _HAS_TRACE
+    tag_count = min(count_byte & ~_HAS_TRACE, MAX_TAGS)
+    tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
+
+    # If there is a trace, the size of the value comes between the tags and the value.
+    value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
+    if not is_manifest(data, flags):
+        return data[:value_start]
+
+    # The value is the manifest. It ends where the trace begins, or else with the entry.
+    if has_trace:
+        manifest_end = value_start + int.from_bytes(data[tags_end:value_start])
+    else:
+        manifest_end = len(data)
+    return data[: min(manifest_end, MAX_HEAD_BYTES)]
 
 
 def inner_size(head: bytes, entry_bytes: int) -> int:
     """Return the size of the value inside an entry, without the metadata around it.
 
-    ``head`` is the entry's leading metadata from `head_of`, and must be well formed.
+    Args:
+        head: The entry's leading metadata from `head_of`, which must be well formed.
+        entry_bytes: The size of the whole entry.
     """
-    if head and head[1] & _TRACED:
-        return int.from_bytes(head[-_SIZE.size :])
+    has_trace = head and head[_TAG_COUNT_OFFSET] & _HAS_TRACE
+    if has_trace:
+        # More metadata follows the value, so the head ends with the size of the value.
+        return int.from_bytes(head[-_VALUE_SIZE.size :])
     return max(entry_bytes - len(head), 0)
 
 
 def claim_placeholder(token: int) -> bytes:
     """Build the entry that marks an absent key as being computed, with a 64-bit ``token``."""
-    return _CLAIM_HEAD + token.to_bytes(TOKEN_BYTES, signed=True)
+    return _CLAIM_PREFIX + token.to_bytes(TOKEN_BYTES, signed=True)
 
 
 def is_claim(data: bytes, flags: int) -> bool:
     """Return whether this entry is only a placeholder for a result that is being computed."""
-    return flags & ENCODING == ENVELOPE and data.startswith(_CLAIM_HEAD)
+    return flags & ENCODING == ENVELOPE and data.startswith(_CLAIM_PREFIX)
 
 
 def unseal(sealed: bytes) -> Envelope:
-    """Parse an envelope into metadata and value, raising SerializationError if it is invalid."""
+    """Split an envelope into its metadata and the encoded value inside.
+
+    Raises:
+        SerializationError: The envelope is truncated or otherwise invalid.
+    """
     try:
-        flags, count, cost_s = _HEAD.unpack_from(sealed)
-        is_traced = bool(count & _TRACED)
-        count &= ~_TRACED
-        start = _HEAD.size
-        end = start + count * _TAG.size
-        tokens = tuple(_TAG.iter_unpack(sealed[start:end]))
-        size_bytes = _SIZE.unpack_from(sealed, end)[0] if is_traced else 0
+        flags, count_byte, cost_s = _FIXED_HEADER.unpack_from(sealed)
+        has_trace = count_byte & _HAS_TRACE
+        tag_count = count_byte & ~_HAS_TRACE
+
+        tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
+        tokens = tuple(_TAG_AND_TOKEN.iter_unpack(sealed[_FIXED_HEADER.size : tags_end]))
+        if has_trace:
+            (value_bytes,) = _VALUE_SIZE.unpack_from(sealed, tags_end)
     except struct.error:
-        raise SerializationError("stored bytes are not a valid envelope") from None
-    if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
-        raise SerializationError("stored bytes are not a valid envelope")
-    data = memoryview(sealed) if flags in IN_SECTIONS else sealed  # decoding copies each section
-    if not is_traced:
-        return Envelope(Metadata(tokens, cost_s), data[end:], flags)
-    start = end + _SIZE.size
-    metadata = Metadata(tokens, cost_s, trace=sealed[start + size_bytes :])
-    return Envelope(metadata, data[start : start + size_bytes], flags)
+        raise SerializationError(_INVALID_ENVELOPE_MESSAGE) from None
+
+    # Envelopes cannot be nested, and the cost can be neither negative nor NaN.
+    if len(tokens) != tag_count or tag_count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
+        raise SerializationError(_INVALID_ENVELOPE_MESSAGE)
+
+    # Slicing a view avoids copying arrays here, which decoding will copy anyway.
+    data = memoryview(sealed) if flags in IN_SECTIONS else sealed
+    if not has_trace:
+        return Envelope(Metadata(tokens, cost_s), data[tags_end:], flags)
+
+    value_start = tags_end + _VALUE_SIZE.size
+    value_end = value_start + value_bytes
+    metadata = Metadata(tokens, cost_s, trace=sealed[value_end:])
+    return Envelope(metadata, data[value_start:value_end], flags)

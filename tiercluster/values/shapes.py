@@ -1,13 +1,17 @@
-"""Python's types in CBOR and JSON: a value is read back equal and of its type, or is not written.
+"""Takes Python objects apart into plain CBOR data, and safely rebuilds them from untrusted data.
 
-So types are matched exactly, never by a base class. Those that CBOR lacks are stored under tag 27,
-as a name and its components; a class of the application is named ``module:class``. Anyone who may
-write a key controls the names that others read. So the reader finds only classes that are already
-loaded, makes their objects without calling them, and checks the type of each component before using
-it. The rules for texts, attributes and keys are in `allowed`.
+A value is read back equal and of the same type, or else it is not written. So types are matched
+exactly, never by a base class. The functions that take one class apart and rebuild it are called
+its `Shape`.
 
-The shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in
-the CBOR, but in `sections` that follow it. The application adds shapes with `register_type`.
+A type that CBOR lacks is stored as a *named object*: a list of a type name and components, under
+tag 27. Anyone who may write a key controls the names that others read. So the reader finds only
+classes that are already loaded, creates their instances without calling them, and checks the type
+of each component before using it. The rules for strings, attributes and keys are in `allowed`.
+
+A class of the application is named ``module:class``, and `register_type` adds a shape for it. The
+shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in the
+CBOR, but in `sections` that follow it.
 """
 
 from __future__ import annotations
@@ -15,7 +19,6 @@ from __future__ import annotations
 import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -44,14 +47,14 @@ import cbor2
 from tiercluster.common.codec import ENCODERS
 
 from .allowed import (
-    LEAVES,
     MAX_NAME_CHARS,
     MAX_TEXT_CHARS,
-    MODEL,
-    URL,
-    are_leaves,
+    PRIMITIVE_TYPES,
+    PYDANTIC_MODEL,
+    PYDANTIC_URL,
+    AttributeChecker,
+    are_primitives,
     are_strings,
-    attribute_check,
     checked_keys,
     checked_text,
     require_type,
@@ -72,7 +75,7 @@ from .classes import (
     native_base,
     with_attributes,
 )
-from .columns import COLUMNS, Columns, joined_texts, packed_numbers, split_texts, unpacked_numbers
+from .columns import COLUMNS, Columns, join_strings, pack_numbers, split_strings, unpack_numbers
 from .headroom import MIN_CHECKED_BYTES, require_memory
 from .long_cbor import Encoder
 from .pieces import Piece
@@ -80,17 +83,18 @@ from .sections import Section
 
 T = TypeVar("T")
 
-MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
+MAX_DEPTH: Final = 200  # Writing thousands of levels would overflow the stack of cbor2 (SIGSEGV).
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
-MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` class that is no `IntFlag`
-MIN_ROWS: Final = 32  # a shorter list is quicker item by item
-MIN_NUMBERS: Final = 1000  # the same for numbers or texts, which cbor2 handles by itself
-MAX_UNCHECKED_ITEMS: Final = 2048  # objects that are taken apart between two checks of the memory
-# Deeper lists are not split, or a long list that contains itself would be split at each level.
+MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` that is not an `IntFlag`
+MIN_ROWS: Final = 32  # A shorter list is faster to encode item by item than as columns.
+MIN_NUMBERS: Final = 1000  # The same for numbers or strings, which cbor2 handles by itself.
+MAX_UNCHECKED_ITEMS: Final = 2048  # how many objects are converted between checks of free memory
+# Deeper lists are not split into columns, or one that contains itself would be split at each level.
 MAX_COLUMNS_DEPTH: Final = 12
-# Padding per row, without which nested columns could make many objects of each stored byte.
+# Each row is padded, or else nested columns could turn a few stored bytes into very many objects.
 ROW_BYTES: Final = 2
-NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
+NAMED: Final = 27  # the CBOR tag of a named object: http://cbor.schmorp.de/generic-object
+
 # For each library, its module in `arrays` and the extra that installs it.
 LIBRARIES: Final = {
     **{name: (name, name) for name in ("numpy", "pandas", "polars", "pyarrow")},
@@ -98,13 +102,17 @@ LIBRARIES: Final = {
     "numpy.ma": ("masked", "numpy"),
     "PIL": ("pillow", "pillow"),
 }
-_SECTION = "section"  # the name of the CBOR placeholder for the next section
-_COLUMNS = "columns"  # the name of a list that is stored as `columns`
-_NUMBERS = "numbers"  # the name of a list that is stored by `packed_numbers`
-_TEXTS = "texts"  # the name of a list that is stored by `joined_texts`
-_JSON_LEAVES = LEAVES - {bytes}
-_IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
-_WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
+
+# These stand in place of a type name.
+_SECTION_MARKER = "section"  # a placeholder for the next of the value's sections
+_COLUMNS_MARKER = "columns"  # a list that is stored as `columns`
+_NUMBERS_MARKER = "numbers"  # a list that is stored by `pack_numbers`
+_STRINGS_MARKER = "texts"  # a list that is stored by `join_strings`
+
+_JSON_PRIMITIVE_TYPES = PRIMITIVE_TYPES - {bytes}
+_STRING_TYPES: frozenset[type] = frozenset((str, bytes))
+_STANDARD_CBOR_TYPES: frozenset[type] = frozenset((date, Fraction, complex, UUID))
+_TYPES_WITHOUT_COLUMNS = _STANDARD_CBOR_TYPES - COLUMNS.keys()
 _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
     **ENCODERS,
     cbor2.CBORTag: lambda encoder, tagged: encoder.encode_semantic(tagged.tag, tagged.value),
@@ -116,13 +124,11 @@ _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
     UUID: cbor2.CBOREncoder.encode_uuid,
 }
 _ENCODER = Encoder(_ENCODERS)
-_STRINGS: frozenset[type] = frozenset((str, bytes))
-_ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
-_TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
+_TOO_DEEP_MESSAGE = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
 
 
 class Shape(NamedTuple):
-    """How the objects of one class are taken apart for storage, and rebuilt.
+    """The functions that take the instances of one class apart for storage, and rebuild them.
 
     Attributes:
         components: Takes an object apart into storable values.
@@ -130,8 +136,8 @@ class Shape(NamedTuple):
         key: Replaces ``components`` when the object is hashed for a cache key. It returns hashes in
             place of any `Section`, whatever the memory layout, and need not check that the object
             can be stored.
-        pickled: Called with an object that is about to be pickled, also of a subclass. It raises
-            `WouldBeLost`, or returns a reduction, or NotImplemented to use the object's own.
+        pickled: Called with an object that is about to be pickled, even one of a subclass. It
+            raises `WouldBeLost`, or returns a reduction, or NotImplemented to use the object's own.
         columns: A quicker encoding for a long list of such objects.
     """
 
@@ -142,374 +148,557 @@ class Shape(NamedTuple):
     columns: Columns | None = None
 
 
+# --- Encoding -------------------------------------------------------------------------------------
+
+
 def dumps(
     value: Any, sections: list[Section], check: Callable[[bytes], None]
 ) -> bytes | list[Piece]:
-    """Encode a value as CBOR, in pieces if that is long, and append its arrays to ``sections``.
+    """Encode a value as CBOR, and return the bytes, or a list of pieces if they are long.
 
-    ``check`` is called with the CBOR, as in `Encoder.encode`.
+    Args:
+        value: The value to encode.
+        sections: Receives the value's arrays, which are stored outside the CBOR.
+        check: Called with the CBOR, as in `Encoder.encode`.
 
     Raises:
         TypeError: The value would be read back as something else.
         ValueError: The value is nested too deeply.
     """
-    return _ENCODER.encode(_for_cbor(value, MAX_DEPTH, sections), check)
+    return _ENCODER.encode(_to_plain_data(value, MAX_DEPTH, sections), check)
 
 
-def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
-    kind: type = type(value)
-    if kind in LEAVES:
-        return value
-    if not levels:
-        raise ValueError(_TOO_DEEP)
-    if kind is list:
-        is_long = len(value) >= MIN_ROWS and levels > MAX_DEPTH - MAX_COLUMNS_DEPTH
-        return (_long_list if is_long else _each)(value, levels - 1, sections)
-    # Dicts and sets with other keys than strings are stored under tag 27. Otherwise cbor2 would
-    # hash the keys before the reader has checked them.
-    if kind is dict and _are_strings(value):
-        if are_leaves(value.values()):
-            return value
-        return dict(zip(value, _each(value.values(), levels - 1, sections), strict=True))
-    if kind in _IN_CBOR or (kind is set and _are_strings(value)):
-        return value
-    if kind is datetime and value.tzinfo is UTC and not value.fold:
-        return value
-    if kind not in _SHAPES and issubclass(kind, Section):
-        sections.append(value)
-        return cbor2.CBORTag(NAMED, [_SECTION])
-    components = _each(_shape(kind).components(value), levels - 1, sections)
-    return cbor2.CBORTag(NAMED, [checked_text(_stored_name(kind)), *components])
+def _to_plain_data(value: Any, depth_left: int, sections: list[Section]) -> Any:
+    """Convert a value, recursively, to data that cbor2 can encode and decode without loss.
 
-
-def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
-    kinds: set[type] = set(map(type, items))
-    are_numbers = len(items) >= MIN_NUMBERS and kinds in ({int}, {float})
-    if are_numbers and (packed := packed_numbers(items)):
-        return cbor2.CBORTag(NAMED, [_NUMBERS, *packed])
-    if len(items) >= MIN_NUMBERS and kinds == {str} and (joined := joined_texts(items)):
-        return cbor2.CBORTag(NAMED, [_TEXTS, joined])
-    if kinds <= LEAVES:
-        return items
-    kind = kinds.pop()
-    has_columns = not (kinds or kind in _WITHOUT_COLUMNS or issubclass(kind, Section))
-    if not has_columns or (columns := _columns(kind).split(items)) is None:
-        return _each(items, levels, sections)
-    head = [_COLUMNS, checked_text(_stored_name(kind)), bytes(ROW_BYTES * len(items))]
-    return cbor2.CBORTag(NAMED, [*head, *_each(columns, levels, sections)])
-
-
-def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
-    kind = _stored_class(require_type(str, name))
-    count = len(require_type(bytes, padding)) // ROW_BYTES
-    items = list(islice(_columns(kind).join(kind, *columns), count + 1))
-    if len(items) != count:
-        raise ValueError("columns do not have the length that their list has")
-    return items
-
-
-def _columns(kind: type) -> Columns:
-    """Return the functions that store a long list of this class's objects column by column.
-
-    By default, each object is taken apart into a tuple, and the list of those tuples is stored.
+    An object that CBOR cannot represent becomes a tagged list of its type name and components.
+    Arrays are appended to ``sections``, and replaced by a placeholder.
     """
-    if kind in COLUMNS:
-        return COLUMNS[kind]
-    shape = _shape(kind)
-    return shape.columns or Columns(
-        lambda items: [list(map(tuple, map(shape.components, items)))],
-        lambda kind, rows: (
-            shape.make(kind, *require_type(tuple, row)) for row in require_type(list, rows)
-        ),
-    )
+    cls: type = type(value)
+    if cls in PRIMITIVE_TYPES:
+        return value
+    if depth_left == 0:
+        raise ValueError(_TOO_DEEP_MESSAGE)
+
+    if cls is list:
+        depth = MAX_DEPTH - depth_left
+        if len(value) >= MIN_ROWS and depth < MAX_COLUMNS_DEPTH:
+            return _convert_long_list(value, depth_left - 1, sections)
+        return _convert_items(value, depth_left - 1, sections)
+
+    # Only string keys are safe in a CBOR map: cbor2 hashes them before the reader can check them.
+    if cls is dict and _are_str_or_bytes(value):
+        if are_primitives(value.values()):
+            return value
+        converted_values = _convert_items(value.values(), depth_left - 1, sections)
+        return dict(zip(value.keys(), converted_values, strict=True))
+
+    if _has_standard_cbor_tag(value):
+        return value
+
+    if cls not in _STANDARD_SHAPES and issubclass(cls, Section):
+        sections.append(value)
+        return cbor2.CBORTag(NAMED, [_SECTION_MARKER])
+
+    components = _find_shape(cls).components(value)
+    converted_components = _convert_items(components, depth_left - 1, sections)
+    return cbor2.CBORTag(NAMED, [_name_to_store(cls), *converted_components])
 
 
-def _stored_name(kind: type) -> str:
-    if kind in _NAMES:
-        return _NAMES[kind]
-    if name := _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind):
-        return name
-    if (scope := current_scope.get()) is not None:
-        scope.stored_classes.add(kind)
-    return name_of(kind)
+def _has_standard_cbor_tag(value: Any) -> bool:
+    """Return whether one of CBOR's standard tags can represent the value, safely and exactly."""
+    cls = type(value)
+    if cls is set:
+        return _are_str_or_bytes(value)  # the same rule as for the keys of a dict
+    if cls is datetime:
+        return value.tzinfo is UTC and not value.fold
+    return cls in _STANDARD_CBOR_TYPES
 
 
-def _stored_class(name: str) -> type:
-    known = _BY_NAME.get(name)
-    if known is not None and not name.startswith(SCRIPT):  # each run of a script has its own
-        return known
-    is_of_library = ":" not in checked_text(name)
-    kind = _library_class(name) if is_of_library else class_named(name) or known
-    if kind is None:
-        raise ValueError(f"{name} is not loaded here; import its module first")
-    return kind
+def _are_str_or_bytes(items: Collection[Any]) -> bool:
+    return _STRING_TYPES.issuperset(map(type, items))
 
 
-def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
-    if are_leaves(items):
+def _convert_items(
+    items: Collection[Any], depth_left: int, sections: list[Section]
+) -> Collection[Any]:
+    """Convert each item of a collection to plain data, or return the collection if all are plain.
+
+    Raises:
+        ShortOfMemory: The converted items would exceed the memory limit of the process.
+    """
+    if are_primitives(items):
         return items
     if len(items) <= MAX_UNCHECKED_ITEMS:
-        return [_for_cbor(item, levels, sections) for item in items]
+        return [_to_plain_data(item, depth_left, sections) for item in items]
 
-    # The components of many objects may take as much memory as the objects themselves.
+    # The components of many objects may take as much memory as the objects themselves. So work in
+    # batches, and check the free memory between them.
     converted: list[Any] = []
     remaining = iter(items)
     while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
         if converted:
             require_memory(MIN_CHECKED_BYTES)
-        converted += [_for_cbor(item, levels, sections) for item in batch]
+        converted += [_to_plain_data(item, depth_left, sections) for item in batch]
     return converted
 
 
-def _are_strings(items: Collection[Any]) -> bool:
-    return _STRINGS.issuperset(map(type, items))
+def _convert_long_list(items: list[Any], depth_left: int, sections: list[Section]) -> Any:
+    """Convert a long list to plain data, using a compact form if all items have the same type."""
+    item_types: set[type] = set(map(type, items))
+    if item_types <= PRIMITIVE_TYPES:
+        return _pack_primitives(items, item_types)
+
+    # Columns are much faster to encode than many small objects, but do not suit every list.
+    cls = type(items[0])
+    columns = None
+    if len(item_types) == 1 and cls not in _TYPES_WITHOUT_COLUMNS and not issubclass(cls, Section):
+        columns = _columns_for(cls).split(items)
+    if columns is None:
+        return _convert_items(items, depth_left, sections)
+
+    # The padding records the number of rows, and keeps the stored size in proportion to it.
+    name = _name_to_store(cls)
+    padding = bytes(ROW_BYTES * len(items))
+    converted_columns = _convert_items(columns, depth_left, sections)
+    return cbor2.CBORTag(NAMED, [_COLUMNS_MARKER, name, padding, *converted_columns])
 
 
-def read_named(item: Any) -> Any:
-    """Rebuild an object from a type name and its components, as stored under CBOR tag 27.
+def _pack_primitives(items: list[Any], item_types: set[type]) -> Any:
+    """Pack a long list of only ints, only floats or only strings into one CBOR string.
 
-    Anything that our own encoder would not write raises an exception.
+    Return the list itself if it is too short to benefit, or cannot be packed.
     """
-    if type(item) is not list or not item or type(item[0]) is not str:
-        raise ValueError("a named value without a name")
-    if item[0] == _COLUMNS:
-        return _of_columns(*item[1:])
-    if item[0] == _NUMBERS:
-        return unpacked_numbers(*item[1:])
-    if item[0] == _TEXTS:
-        return split_texts(*item[1:])
-    kind = _stored_class(item[0])
-    return _shape(kind).make(kind, *item[1:])
+    if len(items) < MIN_NUMBERS:
+        return items
+
+    if item_types in ({int}, {float}):
+        packed = pack_numbers(items)
+        if packed is not None:
+            return cbor2.CBORTag(NAMED, [_NUMBERS_MARKER, packed.format_code, packed.data])
+    elif item_types == {str}:
+        joined = join_strings(items)
+        if joined is not None:
+            return cbor2.CBORTag(NAMED, [_STRINGS_MARKER, joined])
+    return items
 
 
-def read_named_with(sections: Iterator[memoryview], item: Any) -> Any:
-    """Rebuild an object stored under CBOR tag 27, in a value with arrays outside its CBOR.
+def _columns_for(cls: type) -> Columns:
+    """Return the functions that store a long list of a class's instances column by column."""
+    if cls in COLUMNS:
+        return COLUMNS[cls]
 
-    A placeholder for such an array is replaced by the next buffer from ``sections``.
+    shape = _find_shape(cls)
+    if shape.columns is not None:
+        return shape.columns
+
+    # By default, there is a single column, which holds each instance's components as a tuple. That
+    # list of tuples is then split into columns in turn.
+    def split(items: list[Any]) -> list[Any]:
+        rows = [tuple(shape.components(item)) for item in items]
+        return [rows]
+
+    def join(cls: type, rows: Any) -> Iterator[Any]:
+        for row in require_type(list, rows):
+            yield shape.make(cls, *require_type(tuple, row))
+
+    return Columns(split, join)
+
+
+def _name_to_store(cls: type) -> str:
+    """Return the name by which a reader will find a class, such as ``"shop.models:Order"``.
+
+    Raises:
+        TypeError: The class cannot be found by name.
+        ValueError: The name is longer than a reader would accept.
     """
-    is_section = type(item) is list and len(item) == 1 and type(item[0]) is str
-    return next(sections) if is_section and item[0] == _SECTION else read_named(item)
+    if cls in _STANDARD_NAMES:
+        return _STANDARD_NAMES[cls]
+    if cls in _REGISTRATIONS:
+        return checked_text(_REGISTRATIONS[cls].name)
+
+    name_in_library = library_name(cls)
+    if name_in_library is not None:
+        return name_in_library
+
+    # A running cached function has to know which classes the readers of its result will need.
+    scope = current_scope.get()
+    if scope is not None:
+        scope.stored_classes.add(cls)
+    return checked_text(name_of(cls))
 
 
-def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
-    """Raise TypeError or ValueError, like `dumps`, unless JSON would restore the value exactly."""
-    kind = type(value)
-    if kind in _JSON_LEAVES:
+def check_json(value: Any, depth_left: int = MAX_DEPTH) -> None:
+    """Check that JSON would restore the value exactly. A tuple, for example, would become a list.
+
+    Raises:
+        TypeError: The value would be read back as something else.
+        ValueError: The value is nested too deeply.
+    """
+    cls = type(value)
+    if cls in _JSON_PRIMITIVE_TYPES:
         return
-    if not levels:
-        raise ValueError(_TOO_DEEP)
-    if kind is not list and kind is not dict:
+    if depth_left == 0:
+        raise ValueError(_TOO_DEEP_MESSAGE)
+
+    if cls is list:
+        children = value
+    elif cls is dict:
+        if not are_strings(value.keys()):
+            raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
+        children = value.values()
+    else:
         raise TypeError(
-            f"JSON cannot represent {kind.__qualname__}; convert it, or use serializer='cbor'"
+            f"JSON cannot represent {cls.__qualname__}; convert it, or use serializer='cbor'"
         )
-    if kind is dict and not are_strings(value):
-        raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
-    children = value.values() if kind is dict else value
-    for item in children:
-        check_json(item, levels - 1)
+
+    for child in children:
+        check_json(child, depth_left - 1)
 
 
-# --- Python's own types ---------------------------------------------------------------------------
+# --- Decoding -------------------------------------------------------------------------------------
 
 
-def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
+def decode_named_object(content: Any) -> Any:
+    """Rebuild an object from a list of its type name and its components.
+
+    The list is untrusted. Anything that our own encoder would not write raises an exception.
+    """
+    if type(content) is not list or not content or type(content[0]) is not str:
+        raise ValueError("a named value without a name")
+    name = content[0]
+    components = content[1:]
+
+    # These names stand for compact encodings of a long list.
+    if name == _COLUMNS_MARKER:
+        return _decode_columns(*components)
+    if name == _NUMBERS_MARKER:
+        return unpack_numbers(*components)
+    if name == _STRINGS_MARKER:
+        return split_strings(*components)
+
+    cls = _find_stored_class(name)
+    return _find_shape(cls).make(cls, *components)
+
+
+def decode_named_object_or_section(sections: Iterator[memoryview], content: Any) -> Any:
+    """Like `decode_named_object`, but replace a placeholder with the next of the ``sections``."""
+    has_only_name = type(content) is list and len(content) == 1 and type(content[0]) is str
+    if has_only_name and content[0] == _SECTION_MARKER:
+        return next(sections)
+    return decode_named_object(content)
+
+
+def _decode_columns(class_name: Any, padding: Any, *columns: Any) -> list[Any]:
+    """Rebuild a list from its columns. The length of ``padding`` says how many items it has."""
+    cls = _find_stored_class(require_type(str, class_name))
+    expected_count = len(require_type(bytes, padding)) // ROW_BYTES
+
+    # Stop after one item too many, so that forged columns cannot fill the memory.
+    all_items = _columns_for(cls).join(cls, *columns)
+    items = list(islice(all_items, expected_count + 1))
+    if len(items) != expected_count:
+        raise ValueError("columns do not have the length that their list has")
+    return items
+
+
+def _find_stored_class(name: str) -> type:
+    """Return the class for a type name in a stored value. The user's modules are never imported.
+
+    Raises:
+        ValueError: No such class is loaded.
+    """
+    # A class in ``__main__`` is looked up afresh, because each run of a script defines it again.
+    registered_class = _CLASS_BY_NAME.get(name)
+    if registered_class is not None and not name.startswith(SCRIPT):
+        return registered_class
+
+    checked_text(name)
+    if ":" in name:  # such as "shop.models:Order"
+        cls = class_named(name) or registered_class
+    else:  # such as "numpy.ndarray"
+        cls = _find_library_class(name)
+
+    if cls is None:
+        raise ValueError(f"{name} is not loaded here; import its module first")
+    return cls
+
+
+# --- Containers of the standard library -----------------------------------------------------------
+
+_DEFAULTDICT_FACTORIES: dict[str | None, type | None] = {
+    None: None,
+    **{cls.__name__: cls for cls in (list, set, dict, tuple, int, float, bool, str, bytes)},
+}
+
+
+def _set_components(members: Collection[Any]) -> list[Any]:
+    components = list(members)
+    set(checked_keys(components))  # Refuse now what a reader would refuse later.
+    return components
+
+
+def _make_set(cls: type, *members: Any) -> Any:
+    return cls(checked_keys(members))
+
+
+def _flatten_items(mapping: Mapping[Any, Any]) -> list[Any]:
+    """Return keys and values alternately: ``{"a": 1, "b": 2}`` gives ``["a", 1, "b", 2]``."""
     return list(chain.from_iterable(mapping.items()))
 
 
-def _member_components(members: Collection[Any]) -> list[Any]:
-    components = list(members)
-    set(checked_keys(components))  # run the reader's checks
+def _unflatten_items(keys_and_values: Sequence[Any]) -> dict[Any, Any]:
+    """Reverse `_flatten_items`, after checking that the keys are safe to hash."""
+    keys = keys_and_values[::2]
+    values = keys_and_values[1::2]
+    return dict(zip(checked_keys(keys), values, strict=True))
+
+
+def _dict_components(mapping: Mapping[Any, Any]) -> list[Any]:
+    _check_no_attributes(mapping)
+    components = _flatten_items(mapping)
+    _unflatten_items(components)  # Refuse now what a reader would refuse later.
     return components
 
 
-def _of_members(kind: type, *components: Any) -> Any:
-    return kind(checked_keys(components))
-
-
-def _item_components(mapping: Mapping[Any, Any]) -> list[Any]:
-    components = _flat(_bare(mapping))
-    _paired(components)  # run the reader's checks
-    return components
-
-
-def _ordered_components(mapping: OrderedDict[Any, Any]) -> list[Any]:
+def _ordered_dict_components(mapping: OrderedDict[Any, Any]) -> list[Any]:
     """Return an OrderedDict's keys and values, then the ``_metadata`` of a PyTorch state dict."""
-    if vars(mapping).keys() != {"_metadata"}:
-        return _item_components(mapping)
-    return [*_item_components(dict(mapping)), require_type(OrderedDict, vars(mapping)["_metadata"])]
+    is_state_dict = vars(mapping).keys() == {"_metadata"}
+    if not is_state_dict:
+        return _dict_components(mapping)
+
+    components = _dict_components(dict(mapping))
+    metadata = require_type(OrderedDict, vars(mapping)["_metadata"])
+    return [*components, metadata]
 
 
-def _of_ordered(kind: type, *components: Any) -> Any:
-    if not len(components) % 2:
-        return kind(_paired(components))
-    made = kind(_paired(components[:-1]))
-    made._metadata = require_type(OrderedDict, components[-1])
-    return made
+def _make_ordered_dict(cls: type, *components: Any) -> Any:
+    # Keys and values come in pairs, so an odd component is the metadata of a PyTorch state dict.
+    has_metadata = len(components) % 2 == 1
+    if not has_metadata:
+        return cls(_unflatten_items(components))
+
+    state_dict = cls(_unflatten_items(components[:-1]))
+    state_dict._metadata = require_type(OrderedDict, components[-1])
+    return state_dict
 
 
-def _paired(components: Sequence[Any]) -> dict[Any, Any]:
-    return dict(zip(checked_keys(components[::2]), components[1::2], strict=True))
+def _defaultdict_components(mapping: defaultdict[Any, Any]) -> list[Any]:
+    for name, factory in _DEFAULTDICT_FACTORIES.items():
+        if mapping.default_factory is factory:
+            return [name, *_dict_components(mapping)]
+    raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
 
 
-def _attributes_error(item: Any) -> TypeError:
+def _make_defaultdict(cls: type, factory_name: Any, *components: Any) -> Any:
+    factory = None if factory_name is None else _DEFAULTDICT_FACTORIES[checked_text(factory_name)]
+    return cls(factory, _unflatten_items(components))
+
+
+def _bytearray_components(data: bytearray) -> list[bytes]:
+    require_memory(len(data))
+    return [bytes(data)]
+
+
+def _check_no_attributes(item: Any) -> None:
+    if attributes(item):
+        raise _lost_attributes_error(item)
+
+
+def _lost_attributes_error(item: Any) -> TypeError:
     return TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
 
 
-def _bare(item: Any) -> Any:
-    if attributes(item):
-        raise _attributes_error(item)
-    return item
+# --- Objects that are stored as text, or as the arguments of their constructor --------------------
 
 
-def exact_text(item: Any) -> str:
-    """Return the text of an object, after checking that its class restores it from that text.
+def _to_exact_text(item: Any) -> str:
+    """Return an object as text, after checking that its class restores it from that text.
 
-    That can fail: pathlib normalizes some paths only when it parses them. pydantic checks its
-    limits before it escapes a URL, and the reader lacks the field's options, such as
-    ``preserve_empty_path``.
+    That can fail. For example, pathlib normalizes some paths only when it parses them, and a URL of
+    pydantic may exceed its length limit once it is escaped, or depend on the options of its field.
 
     Raises:
         ValueError: The text gives a different object.
         TypeError: Attributes would be lost.
     """
-    kind = type(item)
+    cls = type(item)
     text = item.as_posix() if isinstance(item, PurePath) else str(item)
-    with suppress(ValueError):
-        if (again := kind(text)) == item:
-            if not _is_restored(item, again):
-                raise _attributes_error(item)
+
+    try:
+        restored = cls(text)
+        if restored == item:
+            if not _is_faithful_copy(item, restored):
+                raise _lost_attributes_error(item)
             return text
+    except ValueError:
+        pass  # The class rejects its own text, which is reported below.
+
     raise ValueError(
-        f"this {kind.__qualname__} cannot be restored from its text; store it as a string"
+        f"this {cls.__qualname__} cannot be restored from its text; store it as a string"
     )
 
 
-def _is_restored(item: Any, again: Any) -> bool:
-    """Return whether the rebuilt copy ``again`` equals ``item``, and has all its attributes.
+def _is_faithful_copy(original: Any, copy: Any) -> bool:
+    """Return whether a copy equals the original, and also has all its attributes, at any depth.
 
-    Attributes are compared at any depth. They may be cached properties, or the callable ``hosts``
-    of a small IP network. A path's attributes are only caches, and are ignored.
+    Attributes that a class has merely cached are fine, because the copy computes them on demand.
     """
-    if type(item) is type(again) is MethodType:
-        return (item.__func__, item.__self__) == (again.__func__, again.__self__)
-    if type(item) is type(again) is FunctionType:
-        return item.__code__ is again.__code__ and list(item()) == list(again())
-    found = {} if isinstance(item, PurePath) else attributes(item)
-    return item == again and all(
-        hasattr(again, name) and _is_restored(held, getattr(again, name))
-        for name, held in found.items()
-    )
+    # A small IP network keeps a method or a function in its attribute ``hosts``. Those of two
+    # objects are never equal, so compare what they consist of.
+    if type(original) is MethodType and type(copy) is MethodType:
+        return (original.__func__, original.__self__) == (copy.__func__, copy.__self__)
+    if type(original) is FunctionType and type(copy) is FunctionType:
+        return original.__code__ is copy.__code__ and list(original()) == list(copy())
+
+    # The attributes of a path are only private caches.
+    state = {} if isinstance(original, PurePath) else attributes(original)
+    is_equal = original == copy
+    if not is_equal:
+        return False
+
+    for name, value in state.items():
+        if not hasattr(copy, name) or not _is_faithful_copy(value, getattr(copy, name)):
+            return False
+    return True
 
 
-def _as_text(max_chars: int, text_of: Callable[[Any], str] = exact_text) -> Shape:
-    return Shape(
-        lambda item: [checked_text(text_of(item), max_chars)],
-        lambda kind, text: kind(checked_text(text, max_chars)),
-    )
+def _text_shape(max_chars: int, to_text: Callable[[Any], str] = _to_exact_text) -> Shape:
+    """Return the functions that store an object as a string, and rebuild it by parsing that."""
+
+    def components(item: Any) -> list[str]:
+        return [checked_text(to_text(item), max_chars)]
+
+    def make(cls: type, text: Any) -> Any:
+        return cls(checked_text(text, max_chars))
+
+    return Shape(components, make)
 
 
-def _as_arguments(
-    components: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]
+def _constructor_shape(
+    get_arguments: Callable[[Any], Sequence[Any]], signatures: Sequence[tuple[type, ...]]
 ) -> Shape:
-    """Return a codec that stores an object as the arguments of its constructor.
+    """Return the functions that store an object as its constructor's arguments, and rebuild it.
 
-    When writing and when reading, their exact types must match one of ``signatures``.
+    Args:
+        get_arguments: Returns the arguments that recreate an object.
+        signatures: The allowed combinations of argument types, such as ``[(int,), (int, str)]``.
+            They are checked both when writing and when reading.
     """
 
-    def checked(arguments: Sequence[Any]) -> Sequence[Any]:
-        if (found := tuple(map(type, arguments))) not in signatures:
-            expected = [kind.__name__ for kind in signatures[-1]]
-            given = [kind.__name__ for kind in found]
-            raise ValueError(f"expected parts of the types {expected}, found {given!s:.100}")
+    def components(item: Any) -> Sequence[Any]:
+        arguments = get_arguments(item)
+        _check_argument_types(arguments, signatures)
         return arguments
 
-    return Shape(lambda item: checked(components(item)), lambda kind, *found: kind(*checked(found)))
+    def make(cls: type, *arguments: Any) -> Any:
+        _check_argument_types(arguments, signatures)
+        return cls(*arguments)
+
+    return Shape(components, make)
 
 
-def _bytearray_components(item: bytearray) -> list[bytes]:
-    require_memory(len(item))
-    return [bytes(item)]
+def _check_argument_types(arguments: Sequence[Any], signatures: Sequence[tuple[type, ...]]) -> None:
+    argument_types = tuple(map(type, arguments))
+    if argument_types not in signatures:
+        expected = [cls.__name__ for cls in signatures[-1]]
+        actual = [cls.__name__ for cls in argument_types]
+        raise ValueError(f"expected parts of the types {expected}, found {actual!s:.100}")
 
 
-def _defaultdict_components(item: defaultdict[Any, Any]) -> list[Any]:
-    for name, factory in _FACTORIES.items():
-        if item.default_factory is factory:
-            return [name, *_item_components(item)]
-    raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
+# --- Times and time zones -------------------------------------------------------------------------
+
+_IANA_ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 
 
-def _of_defaultdict(kind: type, factory: Any, *components: Any) -> Any:
-    return kind(None if factory is None else _FACTORIES[checked_text(factory)], _paired(components))
+def _time_components(moment: datetime | time) -> list[Any]:
+    text = moment.replace(tzinfo=None).isoformat()
+    if moment.tzinfo is None and not moment.fold:
+        return [text]
+    return [text, moment.tzinfo, moment.fold]
 
 
-def _clock_components(item: datetime | time) -> list[Any]:
-    text = item.replace(tzinfo=None).isoformat()
-    return [text] if item.tzinfo is None and not item.fold else [text, item.tzinfo, item.fold]
-
-
-def _of_clock(kind: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
-    found = kind.fromisoformat(checked_text(text))
-    return found.replace(tzinfo=zone, fold=require_type(int, fold))
+def _make_time(cls: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
+    naive = cls.fromisoformat(checked_text(text))
+    return naive.replace(tzinfo=zone, fold=require_type(int, fold))
 
 
 def has_true_key(zone: ZoneInfo) -> bool:
     """Return whether the zone's key identifies it. A zone loaded from a file may have any key."""
     try:
-        return bool(ZoneInfo.__reduce__(zone))
+        ZoneInfo.__reduce__(zone)  # This fails for a zone that was loaded from a file.
     except PicklingError:
         return False
+    return True
 
 
 def _zone_components(zone: ZoneInfo) -> list[str]:
     if not has_true_key(zone):
         raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
-    return [_zone_name(zone.key)]
+    return [_checked_zone_name(zone.key)]
 
 
-def _zone_name(name: Any) -> str:
+def _checked_zone_name(name: Any) -> str:
     """Validate a time zone's name, which `ZoneInfo` uses to open a file and import packages."""
-    if not _ZONE_NAME.fullmatch(text := checked_text(name)):
+    text = checked_text(name)
+    if not _IANA_ZONE_NAME.fullmatch(text):
         raise ValueError(f"{text!r:.100} is not the name of an IANA time zone")
     return text
 
 
-_FACTORIES: dict[str | None, type | None] = {
-    None: None,
-    **{kind.__name__: kind for kind in (list, set, dict, tuple, int, float, bool, str, bytes)},
-}
-_PATH = type(Path())
-_SHAPES: dict[type, Shape] = {
-    tuple: Shape(lambda item: item, lambda kind, *components: components),
-    **dict.fromkeys((set, frozenset), Shape(_member_components, _of_members)),
-    dict: Shape(_item_components, lambda kind, *components: _paired(components)),
-    OrderedDict: Shape(_ordered_components, _of_ordered),
-    Counter: Shape(_item_components, lambda kind, *components: kind(_paired(components))),
-    defaultdict: Shape(_defaultdict_components, _of_defaultdict),
-    bytearray: _as_arguments(_bytearray_components, (bytes,)),
-    **dict.fromkeys((datetime, time), Shape(_clock_components, _of_clock)),
-    timedelta: _as_arguments(
-        lambda span: [span.days, span.seconds, span.microseconds], (int, int, int)
+# --- The shapes of the standard library -----------------------------------------------------------
+
+_NATIVE_PATH = type(Path())
+_STANDARD_SHAPES: dict[type, Shape] = {
+    tuple: Shape(components=lambda items: items, make=lambda cls, *items: items),
+    set: Shape(_set_components, _make_set),
+    frozenset: Shape(_set_components, _make_set),
+    dict: Shape(_dict_components, make=lambda cls, *items: _unflatten_items(items)),
+    OrderedDict: Shape(_ordered_dict_components, _make_ordered_dict),
+    Counter: Shape(_dict_components, make=lambda cls, *items: cls(_unflatten_items(items))),
+    defaultdict: Shape(_defaultdict_components, _make_defaultdict),
+    bytearray: _constructor_shape(_bytearray_components, signatures=[(bytes,)]),
+    datetime: Shape(_time_components, _make_time),
+    time: Shape(_time_components, _make_time),
+    timedelta: _constructor_shape(
+        lambda delta: [delta.days, delta.seconds, delta.microseconds], signatures=[(int, int, int)]
     ),
-    range: _as_arguments(lambda item: [item.start, item.stop, item.step], (int, int, int)),
-    timezone: _as_arguments(lambda zone: zone.__getinitargs__(), (timedelta,), (timedelta, str)),
-    cbor2.CBORTag: Shape(  # by name, so that no reader interprets it
-        lambda tag: [tag.tag, tag.value],
-        lambda kind, tag, value: kind(require_type(int, tag), value),
+    range: _constructor_shape(
+        lambda numbers: [numbers.start, numbers.stop, numbers.step], signatures=[(int, int, int)]
     ),
-    ZoneInfo: Shape(_zone_components, lambda kind, name: kind(_zone_name(name))),
-    Decimal: _as_text(MAX_TEXT_CHARS, str),  # exact_text would refuse NaN, which equals nothing
-    **dict.fromkeys((_PATH, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
-    **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
-    **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
+    timezone: _constructor_shape(
+        lambda zone: zone.__getinitargs__(), signatures=[(timedelta,), (timedelta, str)]
+    ),
+    # A user's own tag is stored like any other object, so that no reader interprets it.
+    cbor2.CBORTag: Shape(
+        components=lambda tagged: [tagged.tag, tagged.value],
+        make=lambda cls, tag, value: cls(require_type(int, tag), value),
+    ),
+    ZoneInfo: Shape(_zone_components, make=lambda cls, name: cls(_checked_zone_name(name))),
+    # `_to_exact_text` would refuse NaN, which is not equal to itself.
+    Decimal: _text_shape(MAX_TEXT_CHARS, to_text=str),
+    **dict.fromkeys((_NATIVE_PATH, PurePosixPath), _text_shape(MAX_TEXT_CHARS)),
+    **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _text_shape(MAX_NAME_CHARS)),
+    **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _text_shape(MAX_NAME_CHARS)),
 }
-# A `Path` has one name on all systems, and each reader gets its own kind.
-_NAMES = {kind: kind.__name__ for kind in (*_SHAPES, *COLUMNS)} | {_PATH: "PosixPath"}
-_BY_NAME = {name: kind for kind, name in _NAMES.items()}
+
+_STANDARD_NAMES = {cls: cls.__name__ for cls in (*_STANDARD_SHAPES, *COLUMNS)}
+# A `Path` has the same name on all systems, and each reader gets the class for its own system.
+_STANDARD_NAMES[_NATIVE_PATH] = "PosixPath"
+_CLASS_BY_NAME = {name: cls for cls, name in _STANDARD_NAMES.items()}  # also the registered ones
+
 
 # --- Registered types -----------------------------------------------------------------------------
 
-_REGISTERED: dict[type, tuple[str, Shape]] = {}  # with its name, which is in `_BY_NAME`
-_SHAPE = "__tiercluster_shape__"  # on a script's class, so that its copies in workers have it
+
+class _Registration(NamedTuple):
+    name: str
+    shape: Shape
+
+
+_REGISTRATIONS: dict[type, _Registration] = {}
+# A script's class also holds its shape itself, so that its pickled copies in workers have it too.
+_SHAPE_ATTRIBUTE = "__tiercluster_shape__"
 
 
 def register_type(
@@ -540,32 +729,59 @@ def register_type(
         TypeError: An argument has the wrong type.
         ValueError: The class already has a built-in format.
     """
-    if not (
-        isinstance(cls, type) and type(version) is int and all(map(callable, (encode, decode)))
-    ):
+    are_functions = callable(encode) and callable(decode)
+    if not isinstance(cls, type) or not are_functions or type(version) is not int:
         raise TypeError("register_type takes a class, two functions and an integer version")
-    if cls in {*LEAVES, *_IN_CBOR, *_SHAPES, list} or library_name(cast(type, cls)):
+    if _has_built_in_format(cls):
         raise ValueError(f"{cls.__qualname__} has a built-in format; wrap it in a class of yours")
+
     shape = checked_shape(parts, encode, decode)
+    _register_shape(cls, _with_version(shape, version))
 
-    def make(kind: type, written: Any, *found: Any) -> Any:
-        if type(written) is not int or written != version:
-            raise _changed(kind)
-        return shape.make(kind, *found)
 
+def _has_built_in_format(cls: type) -> bool:
+    if cls is list or cls in PRIMITIVE_TYPES or cls in _STANDARD_CBOR_TYPES:
+        return True
+    return cls in _STANDARD_SHAPES or library_name(cls) is not None
+
+
+def _with_version(shape: Shape, version: int) -> Shape:
+    """Wrap a shape so that it stores a version number, and refuses to read any other version."""
+
+    def components(item: Any) -> list[Any]:
+        return [version, *shape.components(item)]
+
+    def make(cls: type, stored_version: Any, *parts: Any) -> Any:
+        if type(stored_version) is not int or stored_version != version:
+            raise _class_changed_error(cls)
+        return shape.make(cls, *parts)
+
+    return Shape(components, make)
+
+
+def _register_shape(cls: type, shape: Shape) -> None:
+    """Record how a class is stored, replacing any registration of a class with the same name."""
     name = f"{module_of(cls)}:{cls.__qualname__}"
-    earlier = _BY_NAME.get(name, cls)
-    _BY_NAME[name] = cls
-    _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.components(item)], make)
+    previous_class = _CLASS_BY_NAME.get(name)
+    _CLASS_BY_NAME[name] = cls
+    _REGISTRATIONS[cls] = _Registration(name, shape)
+
+    # A script's classes are pickled by value for worker processes, and take this attribute along.
     if module_of(cls) == SCRIPT:
-        type.__setattr__(cls, _SHAPE, _REGISTERED[cls][1])
-    if earlier is not cls:  # a notebook has defined it again
-        _REGISTERED.pop(earlier, None)
-    _shape.cache_clear()
+        type.__setattr__(cls, _SHAPE_ATTRIBUTE, shape)
+
+    # In a notebook, running a cell again defines a new class of the same name.
+    if previous_class is not None and previous_class is not cls:
+        _REGISTRATIONS.pop(previous_class, None)
+
+    _find_shape.cache_clear()
 
 
-def registered_shape(kind: type) -> Shape | None:
-    return _REGISTERED[kind][1] if kind in _REGISTERED else vars(kind).get(_SHAPE)
+def registered_shape(cls: type) -> Shape | None:
+    """Return the shape that `register_type` has given to a class, here or in a parent process."""
+    if cls in _REGISTRATIONS:
+        return _REGISTRATIONS[cls].shape
+    return vars(cls).get(_SHAPE_ATTRIBUTE)
 
 
 def checked_shape(
@@ -574,149 +790,156 @@ def checked_shape(
     decode: Callable[..., Any],
     key: Callable[[Any], Sequence[Any]] | None = None,
 ) -> Shape:
-    """Build a codec for one class from functions that take an object apart and rebuild it.
+    """Build a `Shape` that checks the types of an object's parts, when writing and when reading.
 
-    Both directions check the components against the types in ``parts``; see `register_type`.
+    Args:
+        parts: The type of each part: a class, a union such as ``str | None``, or ``object``.
+        encode: Takes an object apart, and returns its parts.
+        decode: Takes the parts as arguments, and rebuilds the object.
+        key: Replaces ``encode`` when the object is hashed for a cache key.
     """
-    allowed = [get_args(part) if isinstance(part, UnionType) else (part,) for part in parts]
-    if not all(isinstance(part, type) for part in chain.from_iterable(allowed)):
+    allowed_types = [get_args(part) if isinstance(part, UnionType) else (part,) for part in parts]
+    if not all(isinstance(option, type) for option in chain.from_iterable(allowed_types)):
         raise TypeError(f"parts must be plain classes such as list, or str | None, not {parts!r}")
 
-    def checked(kind: type, found: Sequence[Any]) -> Sequence[Any]:
-        if type(found) not in (tuple, list) or len(found) != len(allowed):
-            raise ValueError(f"expected a tuple of {len(allowed)} parts for {kind.__qualname__}")
-        for at, (part, kinds) in enumerate(zip(found, allowed, strict=True)):
-            if type(part) not in kinds and object not in kinds:
-                expected = " or ".join(option.__name__ for option in kinds)
-                given = type(part).__name__
-                raise ValueError(
-                    f"part {at} of {kind.__qualname__} must be {expected}, not {given}"
-                )
-        return found
+    def components(item: Any) -> Sequence[Any]:
+        values = encode(item)
+        _check_parts(type(item), values, allowed_types)
+        return values
 
-    return Shape(
-        lambda item: checked(type(item), encode(item)),
-        lambda kind, *found: require_type(kind, decode(*checked(kind, found))),
-        key,
-    )
+    def make(cls: type, *values: Any) -> Any:
+        _check_parts(cls, values, allowed_types)
+        return require_type(cls, decode(*values))
+
+    return Shape(components, make, key=key)
+
+
+def _check_parts(
+    cls: type, parts: Sequence[Any], allowed_types: Sequence[tuple[type, ...]]
+) -> None:
+    """Raise ValueError unless an object has the declared number of parts, of the declared types.
+
+    ``allowed_types`` lists the exact types that each part may have, where `object` allows any.
+    """
+    if type(parts) not in (tuple, list) or len(parts) != len(allowed_types):
+        raise ValueError(f"expected a tuple of {len(allowed_types)} parts for {cls.__qualname__}")
+
+    for index, part in enumerate(parts):
+        options = allowed_types[index]
+        if type(part) not in options and object not in options:
+            expected = " or ".join(option.__name__ for option in options)
+            actual = type(part).__name__
+            raise ValueError(f"part {index} of {cls.__qualname__} must be {expected}, not {actual}")
 
 
 # --- Arrays and tables ----------------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)
-def library_name(kind: type) -> str | None:
+def library_name(cls: type) -> str | None:
     """Return a name such as ``numpy.ndarray`` for a supported class of `LIBRARIES`, else None."""
-    library = _library_of(kind)
-    is_known = library in LIBRARIES and kind in _shapes_in(library)
-    return f"{library}.{kind.__name__}" if is_known else None
+    library = _library_of(cls)
+    if library in LIBRARIES and cls in _load_library_shapes(library):
+        return f"{library}.{cls.__name__}"
+    return None
 
 
 @lru_cache(MAX_CLASSES)
-def library_shape(kind: type) -> Shape:
-    """Return the functions that store and rebuild a supported class of a library such as numpy."""
-    return _shapes_in(_library_of(kind))[kind]
+def library_shape(cls: type) -> Shape:
+    """Return the functions that store and rebuild a supported class of a library such as NumPy."""
+    return _load_library_shapes(_library_of(cls))[cls]
 
 
 def reduce_for_pickle(item: Any) -> Any:
-    """Return our own pickle reduction for a library's object, or NotImplemented for the usual.
+    """Return our own pickle reduction for a library's object, or NotImplemented to use its own.
 
-    Raise `WouldBeLost` if pickling is known to lose some of the object's state.
+    Raises:
+        WouldBeLost: Pickling is known to lose some of the object's state.
     """
-    kind: type = type(item)
-    hook = _pickling_of(kind)
-    return NotImplemented if hook is None else hook(item)
+    cls: type = type(item)
+    hook = _find_pickle_hook(cls)
+    if hook is None:
+        return NotImplemented
+    return hook(item)
 
 
 @lru_cache(MAX_CLASSES)
-def _pickling_of(kind: type) -> Callable[[Any], Any] | None:
-    return next((library_shape(base).pickled for base in kind.__mro__ if _has_shape(base)), None)
+def _find_pickle_hook(cls: type) -> Callable[[Any], Any] | None:
+    """Return the `Shape.pickled` hook of the nearest base that is a supported library class."""
+    for base in cls.__mro__:
+        if _has_library_shape(base):
+            return library_shape(base).pickled
+    return None
 
 
 def check_no_known_loss(item: Any) -> None:
-    """Raise `WouldBeLost` if a library's object has state that its own pickle is known to lose.
-
-    Classes with a `Shape.pickled` hook are skipped, because the hook does its own checks.
-    """
-    kind: type = type(item)
-    if not _has_shape(kind) or library_shape(kind).pickled is not None:
+    """Raise `WouldBeLost` if a library's object has state that its own pickle is known to lose."""
+    cls: type = type(item)
+    if not _has_library_shape(cls):
         return
+
+    shape = library_shape(cls)
+    if shape.pickled is not None:
+        return  # This hook is called during pickling, and does its own checks.
+
+    # Taking the object apart, as if to store it as CBOR, detects such state.
     try:
-        library_shape(kind).components(item)
-    except (TypeError, ValueError) as error:
-        if isinstance(error, WouldBeLost):
-            raise
+        shape.components(item)
+    except WouldBeLost:
+        raise
+    except (TypeError, ValueError):
+        pass  # CBOR cannot store the object for some other reason, but pickle may be able to.
 
 
 @lru_cache(MAX_CLASSES)
-def _has_shape(kind: type) -> bool:
-    with suppress(TypeError):  # a package that the shape needs is not installed
-        return library_name(kind) is not None
-    return False
+def _has_library_shape(cls: type) -> bool:
+    try:
+        return library_name(cls) is not None
+    except TypeError:  # A package that the shape needs is not installed.
+        return False
 
 
-def _library_of(kind: type) -> str:
-    path = module_of(kind).split(".")
-    return inner if (inner := ".".join(path[:2])) in LIBRARIES else path[0]
+def _library_of(cls: type) -> str:
+    """Return the top-level package of a class, or a subpackage that is listed, like numpy.ma."""
+    module_path = module_of(cls).split(".")
+    subpackage = ".".join(module_path[:2])
+    return subpackage if subpackage in LIBRARIES else module_path[0]
 
 
-def _library_class(name: str) -> type | None:
-    library = name.rpartition(".")[0]
-    return _classes_in(library).get(name) if library in LIBRARIES else None
+def _find_library_class(name: str) -> type | None:
+    """Return the supported class with a name such as ``numpy.ndarray``, or None."""
+    library, _, _ = name.rpartition(".")
+    if library not in LIBRARIES:
+        return None
+    return _library_classes_by_name(library).get(name)
 
 
 @cache
-def _classes_in(library: str) -> Mapping[str | None, type]:
-    return {library_name(kind): kind for kind in _shapes_in(library)}
+def _library_classes_by_name(library: str) -> Mapping[str | None, type]:
+    return {library_name(cls): cls for cls in _load_library_shapes(library)}
 
 
-def _shapes_in(library: str) -> Mapping[type, Shape]:
-    module, extra = LIBRARIES[library]
+def _load_library_shapes(library: str) -> Mapping[type, Shape]:
+    """Import our support for a library such as NumPy, and return the shapes of its classes.
+
+    Raises:
+        TypeError: A required package is not installed.
+    """
+    module_name, extra = LIBRARIES[library]
     try:
-        shapes: Mapping[type, Shape] = import_module(f"{__package__}.arrays.of_{module}").SHAPES
+        module = import_module(f"{__package__}.arrays.of_{module_name}")
     except ImportError as error:
-        needs = f"{library} values require: pip install 'tiercluster[{extra}]' ({error})"
-        raise TypeError(needs) from None
+        message = f"{library} values require: pip install 'tiercluster[{extra}]' ({error})"
+        raise TypeError(message) from None
+
+    shapes: Mapping[type, Shape] = module.SHAPES
     return shapes
 
 
 # --- The application's classes --------------------------------------------------------------------
 
-
-@lru_cache(MAX_CLASSES)
-def _shape(kind: type) -> Shape:
-    """Return the functions that store and rebuild a class's objects; TypeError if unsupported."""
-    if kind in _SHAPES:
-        return _SHAPES[kind]
-    if registered := registered_shape(kind):
-        return registered
-    if library_name(kind):
-        return library_shape(kind)
-    defined = definitions(kind)
-    if issubclass(kind, Flag):
-        return Shape(lambda item: [_flag_bits(kind, item.value)], _of_flags)
-    if issubclass(kind, Enum):
-        return Shape(_enum_components, _of_enum)
-    if "__del__" in defined:  # it would run with the attributes that the writer has chosen
-        raise TypeError(f"{kind.__qualname__} has a __del__ method; store its data instead")
-    if issubclass(kind, tuple) and "_fields" in defined:
-        return Shape(lambda item: [" ".join(item._fields), *_bare(item)], _of_named_tuple)
-    if "__dataclass_fields__" in defined:
-        return _with_fields(kind, [field.name for field in fields(cast(Any, kind))])
-    if derives_from(kind, MODEL):
-        return _with_fields(kind, list(getattr(kind, "model_fields", ())))
-    if derives_from(kind, URL):
-        return _as_text(MAX_TEXT_CHARS)
-    if kind is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
-        return _as_arguments(lambda zone: [zone.utcoffset(None).total_seconds()], (float,))
-    advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))
-    raise TypeError(
-        f"{kind.__qualname__} cannot be serialized without changing its type; {advice}, call "
-        "tiercluster.register_type() for it, or pass serializer='pickle' to the client"
-    )
-
-
-_ADVICE = {
+# What to do about an unsupported class, by its base class. The first match applies.
+_ADVICE_BY_BASE = {
     "PIL.Image:Image": "store its copy(), which has only the current frame",
     "torch.nn:Module": "store its state_dict()",
     "scipy.sparse._base:_spbase": "convert it with tocsr()",
@@ -726,41 +949,117 @@ _ADVICE = {
 }
 
 
-def _changed(kind: type) -> ValueError:
-    return ValueError(f"{kind.__qualname__} has changed since this was written")
+@lru_cache(MAX_CLASSES)
+def _find_shape(cls: type) -> Shape:
+    """Return the functions that store and rebuild the instances of a class.
 
-
-def _flag_bits(kind: Any, bits: Any) -> int:
-    """Validate a flag's value, refusing one whose decoding would run a custom ``_missing_``."""
-    if type(bits) is not int:
-        raise _changed(kind)
-    is_standard = getattr(kind._missing_, "__module__", None) == Flag.__module__
-    if not is_standard and all(member.value != bits for member in kind.__members__.values()):
-        raise ValueError(f"{kind.__qualname__} overrides _missing_; store the value of this flag")
-    return bits
-
-
-def _of_flags(kind: Any, bits: Any) -> Any:
-    """Decode a `Flag`, without letting Python's cache of flag combinations grow unbounded.
-
-    A new combination of an `IntFlag` is removed from that cache again. Other flags are compared by
-    identity, so they must stay, and are limited to MAX_FLAG_VALUES.
+    Raises:
+        TypeError: The class is not supported.
     """
-    kept = kind._value2member_map_
-    is_integer = issubclass(kind, int)
-    if (known := kept.get(_flag_bits(kind, bits))) is not None:
-        return known
-    if bits < 0 or (bits & ~kind._flag_mask_ and kind._boundary_ is not KEEP):
-        raise _changed(kind)
-    if not is_integer and len(kept) >= MAX_FLAG_VALUES:
+    if cls in _STANDARD_SHAPES:
+        return _STANDARD_SHAPES[cls]
+
+    registered = registered_shape(cls)
+    if registered is not None:
+        return registered
+
+    if library_name(cls) is not None:
+        return library_shape(cls)
+    return _derive_shape(cls)
+
+
+def _derive_shape(cls: type) -> Shape:
+    """Work out how to store an enum, a named tuple, a dataclass or a pydantic type.
+
+    Raises:
+        TypeError: The class is none of those, or is not safe to rebuild.
+    """
+    if issubclass(cls, Flag):
+        return Shape(_flag_components, _make_flag)
+    if issubclass(cls, Enum):
+        return Shape(_enum_components, _make_enum)
+
+    members = definitions(cls)
+    if "__del__" in members:  # It would run with whatever attributes an attacker has chosen.
+        raise TypeError(f"{cls.__qualname__} has a __del__ method; store its data instead")
+
+    if issubclass(cls, tuple) and "_fields" in members:
+        return Shape(_named_tuple_components, _make_named_tuple)
+    if "__dataclass_fields__" in members:
+        field_names = [field.name for field in fields(cast(Any, cls))]
+        return _RecordCodec(cls, field_names).as_shape()
+    if derives_from(cls, PYDANTIC_MODEL):
+        field_names = list(getattr(cls, "model_fields", ()))
+        return _RecordCodec(cls, field_names).as_shape()
+    if derives_from(cls, PYDANTIC_URL):
+        return _text_shape(MAX_TEXT_CHARS)
+    if cls is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
+        return _constructor_shape(_pydantic_zone_arguments, signatures=[(float,)])
+
+    raise _unsupported_class_error(cls)
+
+
+def _unsupported_class_error(cls: type) -> TypeError:
+    advice = next(advice for base, advice in _ADVICE_BY_BASE.items() if derives_from(cls, base))
+    return TypeError(
+        f"{cls.__qualname__} cannot be serialized without changing its type; {advice}, call "
+        "tiercluster.register_type() for it, or pass serializer='pickle' to the client"
+    )
+
+
+def _class_changed_error(cls: type) -> ValueError:
+    return ValueError(f"{cls.__qualname__} has changed since this was written")
+
+
+def _pydantic_zone_arguments(zone: Any) -> list[float]:
+    return [zone.utcoffset(None).total_seconds()]
+
+
+def _flag_components(flag: Flag) -> list[int]:
+    bits = flag.value
+    _check_flag_bits(type(flag), bits)
+    return [bits]
+
+
+def _check_flag_bits(cls: Any, bits: Any) -> None:
+    """Raise ValueError unless a `Flag` can be created from this value without running user code."""
+    if type(bits) is not int:
+        raise _class_changed_error(cls)
+
+    # Python calls ``_missing_`` for any value that is not a declared member.
+    overrides_missing = getattr(cls._missing_, "__module__", None) != Flag.__module__
+    if overrides_missing and all(member.value != bits for member in cls.__members__.values()):
+        raise ValueError(f"{cls.__qualname__} overrides _missing_; store the value of this flag")
+
+
+def _make_flag(cls: Any, bits: Any) -> Any:
+    """Create a `Flag` from an untrusted integer.
+
+    Python caches every combination of flags forever, so an attacker could use them to fill the
+    memory. We remove a new `IntFlag` from that cache again. Other flags are compared by identity,
+    so they have to stay, and we limit their number instead.
+    """
+    _check_flag_bits(cls, bits)
+    cached_flags = cls._value2member_map_
+    if bits in cached_flags:
+        return cached_flags[bits]
+
+    has_unknown_bits = bits & ~cls._flag_mask_
+    if bits < 0 or (has_unknown_bits and cls._boundary_ is not KEEP):
+        raise _class_changed_error(cls)
+
+    is_int_flag = issubclass(cls, int)
+    if not is_int_flag and len(cached_flags) >= MAX_FLAG_VALUES:
         raise ValueError(
-            f"this process has made {MAX_FLAG_VALUES} combinations of {kind.__qualname__}; make it "
+            f"this process has made {MAX_FLAG_VALUES} combinations of {cls.__qualname__}; make it "
             "an IntFlag, or store its value"
         )
-    made = require_type(kind, Enum.__new__(kind, bits))  # without its metaclass
-    if is_integer:
-        kept.pop(bits, None)
-    return made
+
+    # Calling the class itself would run its metaclass, which the application may have replaced.
+    flag = require_type(cls, Enum.__new__(cls, bits))
+    if is_int_flag:
+        cached_flags.pop(bits, None)
+    return flag
 
 
 def _enum_components(member: Enum) -> list[str]:
@@ -769,65 +1068,105 @@ def _enum_components(member: Enum) -> list[str]:
     return [member.name]
 
 
-def _of_enum(kind: type[Enum], *components: Any) -> Enum:
-    if (
-        len(components) != 1
-        or type(components[0]) is not str
-        or components[0] not in kind.__members__
-    ):
-        raise _changed(kind)
-    return kind.__members__[components[0]]
+def _make_enum(cls: type[Enum], *components: Any) -> Enum:
+    """Return the member of an enum whose name is the only component."""
+    if len(components) != 1:
+        raise _class_changed_error(cls)
+
+    (name,) = components
+    if type(name) is not str or name not in cls.__members__:
+        raise _class_changed_error(cls)
+    return cls.__members__[name]
 
 
-def _of_named_tuple(kind: Any, names: Any, *components: Any) -> Any:
-    if require_type(str, names) != " ".join(kind._fields) or len(components) != len(kind._fields):
-        raise _changed(kind)
-    return tuple.__new__(kind, components)
+def _named_tuple_components(item: Any) -> list[Any]:
+    _check_no_attributes(item)
+    return [" ".join(item._fields), *item]
 
 
-def _with_fields(kind: type, names: list[str]) -> Shape:
-    """Return the functions that store and rebuild a dataclass or model with these fields.
+def _make_named_tuple(cls: Any, stored_fields: Any, *values: Any) -> Any:
+    require_type(str, stored_fields)
+    if stored_fields != " ".join(cls._fields) or len(values) != len(cls._fields):
+        raise _class_changed_error(cls)
+    return tuple.__new__(cls, values)
 
-    The components are the name and value of each attribute. Unless the attributes are exactly the
-    fields, the field names follow, so that a reader can tell whether the class has changed.
+
+class _RecordCodec:
+    """Stores the instances of a dataclass or a pydantic model as their attributes.
+
+    Raises:
+        TypeError: The class has native state, which its attributes do not show.
     """
-    if native_base(kind) is not object:
-        raise TypeError(f"{kind.__qualname__} has state besides its fields")
-    declared = set(names)
-    listed = " ".join(names)
-    words = set(listed.split())  # a field of a pydantic model may have a space in its name
-    check = attribute_check(kind, names)
 
-    def components(item: Any) -> list[Any]:
-        check([values := attributes(item)])
-        return _flat(values) if values.keys() == declared else [*_flat(values), listed]
+    def __init__(self, cls: type, field_names: list[str]) -> None:
+        if native_base(cls) is not object:
+            raise TypeError(f"{cls.__qualname__} has state besides its fields")
 
-    def make(kind: type, *components: Any) -> Any:
-        if not are_strings(given := components[::2]):
+        self._class = cls
+        self._field_names = set(field_names)
+        self._checker = AttributeChecker(cls, field_names)
+
+        # The names are stored as one string, so that a reader can tell if the class has changed.
+        self._field_list = " ".join(field_names)
+        # This may differ from the field names, because pydantic allows spaces in those.
+        self._field_list_words = set(self._field_list.split())
+
+    def as_shape(self) -> Shape:
+        columns = Columns(split=self._split_list, join=self._join_list)
+        return Shape(self._components, self._make, columns=columns)
+
+    def _components(self, instance: Any) -> list[Any]:
+        """Return the name and the value of each attribute, as in ``["x", 1, "y", 2]``."""
+        state = attributes(instance)
+        self._checker.check([state])
+        components = _flatten_items(state)
+
+        # A reader needs the field names to tell whether the class has changed. Usually they are
+        # the same as the attribute names, and need not be stored again.
+        if state.keys() != self._field_names:
+            components.append(self._field_list)
+        return components
+
+    def _make(self, cls: type, *components: Any) -> Any:
+        """Rebuild an instance from untrusted attribute names and values, which alternate.
+
+        Raises:
+            ValueError: An attribute is not allowed, or the fields of the class have changed.
+        """
+        names = components[::2]
+        values = components[1::2]
+        if not are_strings(names):
             raise ValueError("the name of an attribute is not a string")
-        values = dict(zip(given, components[1::2], strict=False))
-        is_same = (
-            set(components[-1].split()) == words
-            if len(components) % 2
-            else values.keys() == declared
-        )
-        if not is_same:
-            raise _changed(kind)
-        check([values])
-        return with_attributes(kind, values)
+        state = dict(zip(names, values, strict=False))
 
-    def checked(states: list[Any]) -> list[Any]:
-        if set(map(type, states)) != {dict} or not are_strings(chain.from_iterable(states)):
+        # An extra component at the end lists the writer's fields, if its attributes differed.
+        has_field_list = len(components) % 2 == 1
+        if has_field_list:
+            self._check_field_list(components[-1])
+        elif state.keys() != self._field_names:
+            raise _class_changed_error(cls)
+
+        self._checker.check([state])
+        return with_attributes(cls, state)
+
+    def _split_list(self, instances: list[Any]) -> list[Any]:
+        """Convert a long list of instances to the field names and a list of attribute dicts."""
+        states = attributes_of_each(self._class, instances)
+        self._check_states(states)
+        return [self._field_list, states]
+
+    def _join_list(self, cls: type, field_list: Any, states: Any) -> list[Any]:
+        """Reverse `_split_list`, for untrusted data."""
+        self._check_field_list(require_type(str, field_list))
+        self._check_states(require_type(list, states))
+        return each_with_attributes(cls, states)
+
+    def _check_field_list(self, stored_field_list: str) -> None:
+        if set(stored_field_list.split()) != self._field_list_words:
+            raise _class_changed_error(self._class)
+
+    def _check_states(self, states: list[Any]) -> None:
+        are_dicts = set(map(type, states)) == {dict}
+        if not are_dicts or not are_strings(chain.from_iterable(states)):
             raise ValueError("the name of an attribute is not a string")
-        check(states)
-        return states
-
-    def split(items: list[Any]) -> list[Any]:
-        return [listed, checked(attributes_of_each(kind, items))]
-
-    def join(kind: type, written: Any, states: Any) -> list[Any]:
-        if set(require_type(str, written).split()) != words:
-            raise _changed(kind)
-        return each_with_attributes(kind, checked(require_type(list, states)))
-
-    return Shape(components, make, columns=Columns(split, join))
+        self._checker.check(states)

@@ -1,14 +1,15 @@
-"""The stored form of a signed pickle, and the secret that signs it.
+"""Signs pickles with a shared secret, and verifies them before they are loaded.
 
-The stored form consists of these `sections`:
+A signed pickle consists of these `sections`:
 
-    signature | salt and tag of the arrays | the pickle | an array | ...
+    signature | arrays header (count, salt and tag) | the pickle | an array | ...
 
-The signature is an HMAC-SHA256 of the key with its namespace, of the result's trace, and of the
-next two sections. The arrays may be gigabytes, so their tag is a GMAC (NIST SP 800-38D), which is
-several times as fast. Its key is derived from the secret and the salt, and serves one value only.
+The signature is an HMAC-SHA256 of the cache key with its namespace, of the result's recorded
+inputs, and of the next two sections. The arrays may be gigabytes, so their tag is a GMAC (NIST SP
+800-38D), which is several times as fast. Its key is derived from the secret and the salt, and is
+used for one value only.
 
-The reasons: docs/design/values.md#signed-pickles.
+See docs/design/values.md#signed-pickles for the reasons.
 """
 
 from __future__ import annotations
@@ -16,9 +17,8 @@ from __future__ import annotations
 import hmac
 import os
 import struct
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
-from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import SerializationError
@@ -30,46 +30,61 @@ from .sections import Buffer, Sliceable
 
 VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
 MIN_KEY_BYTES: Final = 16
-STEP_BYTES: Final = 32 * 2**20  # arrays are authenticated in steps, so other threads can run
+STEP_BYTES: Final = 32 * 2**20  # Arrays are authenticated in steps, so that other threads can run.
 
 HmacKey = str | bytes | Sequence[str | bytes]
 
-# A framework adapter may sign untrusted bytes with the same secret. Its messages begin with a
-# digit, so none of its signatures is valid here.
-_SIGNING = b"signed pickle 2"
-_DERIVING = b"key of the arrays 1"
-_ARRAYS = struct.Struct(">Q32s16s")  # the number of arrays, the salt and the GMAC tag
-_NO_ARRAYS = _ARRAYS.pack(0, b"", b"")
-_NONCE = bytes(12)  # each key is used once
-_FORGED = (
+# Each use of the secret has its own prefix. A framework adapter may sign untrusted bytes with the
+# same secret, but its messages begin with a digit, so none of its signatures is valid here.
+_SIGNATURE_PREFIX = b"signed pickle 2"
+_KEY_DERIVATION_PREFIX = b"key of the arrays 1"
+
+_SIGNATURE_BYTES = 32
+_SALT_BYTES = 32
+_ARRAYS_HEADER = struct.Struct(">Q32s16s")  # the number of arrays, the salt and the GMAC tag
+_HEADER_WITHOUT_ARRAYS = _ARRAYS_HEADER.pack(0, b"", b"")
+_NONCE = bytes(12)  # A constant nonce is safe, because each key is used only once.
+_BAD_SIGNATURE_MESSAGE = (
     "its pickle was not signed for this key with this client's secret, so it was not loaded; all "
     f"who share results need the same {VARIABLE}"
 )
 
 
+# --- Secrets --------------------------------------------------------------------------------------
+
+
 def checked_secrets(hmac_key: object, name: str = "hmac_key") -> tuple[bytes, ...]:
     """Convert one secret, or a list of secrets, to a tuple of bytes.
+
+    Args:
+        hmac_key: The secret or secrets, as the user has given them.
+        name: The argument or environment variable that they came from, for the error message.
 
     Raises:
         ValueError: The list is empty, or a secret is not a str or bytes of at least MIN_KEY_BYTES.
     """
-    given: Any = hmac_key if isinstance(hmac_key, list | tuple) else [hmac_key]
-    found = tuple(os.fsencode(key) if isinstance(key, str) else key for key in given)
-    if not found or not all(isinstance(key, bytes) and len(key) >= MIN_KEY_BYTES for key in found):
+    secrets: Any = hmac_key if isinstance(hmac_key, list | tuple) else [hmac_key]
+    keys = tuple(os.fsencode(secret) if isinstance(secret, str) else secret for secret in secrets)
+
+    are_valid = all(isinstance(key, bytes) and len(key) >= MIN_KEY_BYTES for key in keys)
+    if not keys or not are_valid:
         raise ValueError(
             f"{name} must be a str or bytes of at least {MIN_KEY_BYTES} bytes, or a list of them"
         )
-    return found
+    return keys
 
 
 class Secret:
-    """The keys with which a client signs pickles. They show in no `repr` and cannot be pickled."""
+    """The keys with which a client signs pickles. They never appear in a `repr` or a pickle."""
 
     def __init__(self, keys: tuple[bytes, ...] = ()) -> None:
         self._keys = keys
 
     def keys(self) -> tuple[bytes, ...]:
-        """Return all accepted keys, the signing key first; SerializationError if unavailable."""
+        """Return all keys whose signatures are accepted. The first is used for signing.
+
+        A subclass that loads its keys on demand raises `SerializationError` if that fails.
+        """
         return self._keys
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -77,26 +92,32 @@ class Secret:
 
 
 def find_secret(
-    hmac_key: HmacKey | None, environment: Mapping[str, str], of_line: bytes = b""
+    hmac_key: HmacKey | None, environment: Mapping[str, str], from_credentials: bytes = b""
 ) -> Secret | None:
-    """Return a client's signing secret from the first source that has one, or None.
+    """Return a client's signing secret from the first of three sources that has one, or None.
 
     Args:
         hmac_key: The client's argument of that name.
         environment: The environment variables.
-        of_line: The secret in the client's credential string, if any.
+        from_credentials: The secret in the client's credential string, if any.
 
     Raises:
         ValueError: The secret is too short.
     """
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
-    text = environment.get(VARIABLE) or of_line
-    return Secret(checked_secrets(text, VARIABLE)) if text else None
+
+    configured_key = environment.get(VARIABLE) or from_credentials
+    if not configured_key:
+        return None
+    return Secret(checked_secrets(configured_key, name=VARIABLE))
+
+
+# --- Signing and verifying ------------------------------------------------------------------------
 
 
 class Pickled(NamedTuple):
-    """A value as a pickle of protocol 5."""
+    """A pickle of protocol 5, and its out-of-band buffers."""
 
     stream: bytes
     arrays: Sequence[Buffer]
@@ -118,51 +139,73 @@ class Binding(NamedTuple):
 def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
     """Sign a pickle, and return the buffers to store. The arrays are not copied."""
     key = secret.keys()[0]
-    of_arrays = _NO_ARRAYS
+
+    # The signature covers the arrays indirectly, through the tag in their header.
     if pickled.arrays:
-        salt = os.urandom(32)
-        of_arrays = _ARRAYS.pack(len(pickled.arrays), salt, _tag(key, salt, pickled.arrays))
-    signed = (of_arrays, pickled.stream)
-    signature = _hmac(key, (_SIGNING, *binding, *signed))
-    return sections.join([buffer] for buffer in (signature, *signed, *pickled.arrays))
+        salt = os.urandom(_SALT_BYTES)
+        tag = _compute_arrays_tag(key, salt, pickled.arrays)
+        arrays_header = _ARRAYS_HEADER.pack(len(pickled.arrays), salt, tag)
+    else:
+        arrays_header = _HEADER_WITHOUT_ARRAYS
+
+    signature = _compute_signature(key, binding, arrays_header, pickled.stream)
+    contents = [signature, arrays_header, pickled.stream, *pickled.arrays]
+    return sections.join([content] for content in contents)
 
 
 def verify(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
-    """Verify a signed pickle, and return it unloaded. Its arrays are views of writable ``data``.
+    """Check the signature of a stored pickle, and return the pickle without loading it.
+
+    If ``data`` is writable, the returned arrays are views of it.
 
     Raises:
         SerializationError: ``data`` was not signed with this secret for this binding.
     """
-    # The pickle is copied before it is checked. Otherwise:
-    # 1. We map a file, and find the signature valid.
-    # 2. Another process writes into that file, which changes our mapped pages.
-    # 3. We load the pickle of that process.
-    found = sections.split(data)
+    remaining_sections = sections.split(data)
     try:
-        signature, of_arrays, stream = [_moved_out(next(found)) for _ in range(3)]
-        message = (_SIGNING, *binding, of_arrays, stream)
-        key = _signer(secret.keys(), message, signature)
-        count, salt, tag = _ARRAYS.unpack(of_arrays)
-        arrays = [next(found) for _ in range(count)]
-    except ValueError:  # it is cut off
-        raise SerializationError(_FORGED) from None
-    if arrays and not hmac.compare_digest(tag, _tag(key, salt, arrays)):
-        raise SerializationError(_FORGED)
+        # Copy the pickle before checking it. ``data`` may be a mapped file, which another process
+        # could overwrite after we have found the signature valid.
+        signature = _copy_and_free(next(remaining_sections))
+        arrays_header = _copy_and_free(next(remaining_sections))
+        stream = _copy_and_free(next(remaining_sections))
+        key = _find_signing_key(secret, signature, binding, arrays_header, stream)
+
+        array_count, salt, tag = _ARRAYS_HEADER.unpack(arrays_header)
+        arrays = [next(remaining_sections) for _ in range(array_count)]
+    except ValueError:  # The data is truncated.
+        raise SerializationError(_BAD_SIGNATURE_MESSAGE) from None
+
+    if arrays and not hmac.compare_digest(tag, _compute_arrays_tag(key, salt, arrays)):
+        raise SerializationError(_BAD_SIGNATURE_MESSAGE)
     return Pickled(stream, arrays)
 
 
-def _moved_out(section: memoryview) -> bytes:
-    """Copy a writable section, and free the memory of a long one."""
+def _copy_and_free(section: memoryview) -> bytes:
+    """Copy a writable section, and free the memory of the original if it is long."""
     copy = bytes(section)
     if len(section) > MAX_VALUE_BYTES:
         discard_pages(section)
     return copy
 
 
+def _find_signing_key(
+    secret: Secret, signature: bytes, binding: Binding, arrays_header: bytes, stream: bytes
+) -> bytes:
+    """Return the key that produced the signature, raising SerializationError if none did."""
+    for key in secret.keys():  # noqa: SIM118 - not a dict
+        expected_signature = _compute_signature(key, binding, arrays_header, stream)
+        if hmac.compare_digest(signature, expected_signature):
+            return key
+    raise SerializationError(_BAD_SIGNATURE_MESSAGE)
+
+
+# --- Replacing a signature ------------------------------------------------------------------------
+
+
 def replace_signature(
     data: Sliceable, origin: tuple[Iterable[bytes], Binding] | None, key: bytes, binding: Binding
 ) -> bytes:
-    """Re-sign a stored pickle, and return the bytes that must replace the start of ``data``.
+    """Sign a stored pickle again, and return the bytes that must replace the start of ``data``.
 
     Args:
         data: The signed pickle. It is read in steps, and is not unpickled.
@@ -174,85 +217,135 @@ def replace_signature(
     Raises:
         SerializationError: ``data`` is truncated, or was not signed as ``origin`` says.
     """
-    # Each byte is read once, for the check and for the new signature. Otherwise another process
-    # could let us check one pickle, and sign another.
-    signers, signed_for = origin or ((), binding)
-    found = sections.spans(data)
-    keys = [key, *signers]
-    salt = os.urandom(32)
+    old_keys: list[bytes] = []
+    old_binding = binding
+    if origin is not None:
+        accepted_keys, old_binding = origin
+        old_keys = list(accepted_keys)
+
+    # Each byte is read only once, both to check it and to sign it. Otherwise another process could
+    # let us check one pickle, and then sign a different one.
     try:
-        signature = _small_section(data, next(found), 32)
-        of_arrays = _small_section(data, next(found), _ARRAYS.size)
-        stream = next(found)
-        count, old_salt, old_tag = _ARRAYS.unpack(of_arrays)
-        gmacs = (
-            [_gmac(key, salt), *(_gmac(signer, old_salt) for signer in keys[1:])] if count else []
-        )
-        arrays = (next(found) for _ in range(count))
-        _feed([gmac.authenticate_additional_data for gmac in gmacs], data, arrays)
-    except ValueError:  # it is cut off
-        raise SerializationError(_FORGED) from None
-    tag, *old_tags = [_tag_of(gmac) for gmac in gmacs] or [old_tag] * len(keys)
-    new_of_arrays = _ARRAYS.pack(count, salt, tag) if count else _NO_ARRAYS
-    new = _begin_hmac(key, (_SIGNING, *binding, new_of_arrays))
-    olds = [_begin_hmac(signer, (_SIGNING, *signed_for, of_arrays)) for signer in keys[1:]]
-    _feed([mac.update for mac in (new, *olds)], data, [stream])
-    proofs = (mac.digest() + arrays_tag for mac, arrays_tag in zip(olds, old_tags, strict=True))
-    if origin and not any(hmac.compare_digest(signature + old_tag, proof) for proof in proofs):
-        raise SerializationError(_FORGED)
-    return b"".join(sections.join([[new.digest()], [new_of_arrays]]))
+        stored = _StoredPickle(data)
+        new_arrays_header, valid_keys = stored.authenticate_arrays(key, old_keys)
+    except ValueError:  # The data is truncated.
+        raise SerializationError(_BAD_SIGNATURE_MESSAGE) from None
+
+    new_mac = _start_signature(key, binding, new_arrays_header)
+    old_macs = [_start_signature(old, old_binding, stored.arrays_header) for old in valid_keys]
+    stored.feed_pickle_to([new_mac, *old_macs])
+
+    is_authentic = any(hmac.compare_digest(stored.signature, mac.digest()) for mac in old_macs)
+    if origin is not None and not is_authentic:
+        raise SerializationError(_BAD_SIGNATURE_MESSAGE)
+
+    return b"".join(sections.join([[new_mac.digest()], [new_arrays_header]]))
 
 
-def _small_section(data: Sliceable, span: tuple[int, int], size_bytes: int) -> bytes:
-    start, end = span
-    if end - start != size_bytes:
-        raise ValueError("a section has the wrong size")
-    return bytes(data[start:end])
+class _StoredPickle:
+    """Reads a signed pickle step by step, so that it never has to be in memory as a whole.
+
+    The constructor and `authenticate_arrays` raise ValueError if the data is malformed.
+    """
+
+    def __init__(self, data: Sliceable) -> None:
+        self._data = data
+        self._remaining_spans = sections.spans(data)
+        self.signature = self._read_next_section(_SIGNATURE_BYTES)
+        self.arrays_header = self._read_next_section(_ARRAYS_HEADER.size)
+        self._pickle_span = next(self._remaining_spans)
+
+    def _read_next_section(self, expected_bytes: int) -> bytes:
+        start, end = next(self._remaining_spans)
+        if end - start != expected_bytes:
+            raise ValueError("a section has the wrong size")
+        return bytes(self._data[start:end])
+
+    def authenticate_arrays(
+        self, new_key: bytes, old_keys: list[bytes]
+    ) -> tuple[bytes, list[bytes]]:
+        """Compute a new tag for the arrays and check their old tag, in a single pass over them.
+
+        Returns:
+            The new header for the arrays, and those of ``old_keys`` that match the old tag.
+        """
+        array_count, old_salt, old_tag = _ARRAYS_HEADER.unpack(self.arrays_header)
+        if array_count == 0:
+            return _HEADER_WITHOUT_ARRAYS, old_keys
+
+        new_salt = os.urandom(_SALT_BYTES)
+        new_gmac = _start_gmac(new_key, new_salt)
+        old_gmacs = {key: _start_gmac(key, old_salt) for key in old_keys}
+        self._feed_arrays_to([new_gmac, *old_gmacs.values()], array_count)
+
+        new_header = _ARRAYS_HEADER.pack(array_count, new_salt, _finish_gmac(new_gmac))
+        matching_keys = [
+            key
+            for key, gmac in old_gmacs.items()
+            if hmac.compare_digest(old_tag, _finish_gmac(gmac))
+        ]
+        return new_header, matching_keys
+
+    def _feed_arrays_to(self, gmacs: Sequence[Any], array_count: int) -> None:
+        for _ in range(array_count):
+            start, end = next(self._remaining_spans)
+            for chunk in _read_with_length(self._data, start, end):
+                for gmac in gmacs:
+                    gmac.authenticate_additional_data(chunk)
+
+    def feed_pickle_to(self, macs: Sequence[hmac.HMAC]) -> None:
+        """Read the pickle once, and update each of the HMACs with it."""
+        start, end = self._pickle_span
+        for chunk in _read_with_length(self._data, start, end):
+            for mac in macs:
+                mac.update(chunk)
 
 
-def _feed(
-    updates: Sequence[Callable[[Buffer], object]], data: Sliceable, spans: Iterable[tuple[int, int]]
-) -> None:
-    """Pass each span of ``data``, preceded by its length, to every MAC function in ``updates``."""
-    for start, end in spans:
-        steps = (data[at : min(at + STEP_BYTES, end)] for at in range(start, end, STEP_BYTES))
-        for step in chain([(end - start).to_bytes(8, "big")], steps):
-            for update in updates:
-                update(step)
+# --- Message authentication codes -----------------------------------------------------------------
 
 
-def _signer(keys: Iterable[bytes], message: Sequence[bytes], signature: bytes) -> bytes:
-    for key in keys:
-        if hmac.compare_digest(signature, _hmac(key, message)):
-            return key
-    raise SerializationError(_FORGED)
+def _compute_signature(key: bytes, binding: Binding, arrays_header: bytes, stream: bytes) -> bytes:
+    parts = (_SIGNATURE_PREFIX, binding.encoded_key, binding.trace, arrays_header, stream)
+    return _start_hmac(key, parts).digest()
 
 
-def _hmac(key: bytes, parts: Iterable[bytes]) -> bytes:
-    return _begin_hmac(key, parts).digest()
+def _start_signature(key: bytes, binding: Binding, arrays_header: bytes) -> hmac.HMAC:
+    """Return the HMAC of `_compute_signature`, before the pickle has been fed to it."""
+    return _start_hmac(key, (_SIGNATURE_PREFIX, binding.encoded_key, binding.trace, arrays_header))
 
 
-def _begin_hmac(key: bytes, parts: Iterable[bytes]) -> hmac.HMAC:
-    signed = hmac.new(key, b"tiercluster", "sha256")
+def _start_hmac(key: bytes, parts: Iterable[bytes]) -> hmac.HMAC:
+    """Return an HMAC that has been fed these parts. A length before each keeps them apart."""
+    mac = hmac.new(key, b"tiercluster", "sha256")
     for part in parts:
-        signed.update(len(part).to_bytes(8, "big"))
-        signed.update(part)
-    return signed
+        mac.update(len(part).to_bytes(8, "big"))
+        mac.update(part)
+    return mac
 
 
-def _tag(key: bytes, salt: bytes, arrays: Iterable[Buffer]) -> bytes:
-    gmac = _gmac(key, salt)
+def _compute_arrays_tag(key: bytes, salt: bytes, arrays: Iterable[Buffer]) -> bytes:
+    gmac = _start_gmac(key, salt)
     for array in arrays:
-        _feed([gmac.authenticate_additional_data], memoryview(array), [(0, len(array))])
-    return _tag_of(gmac)
+        for chunk in _read_with_length(memoryview(array), start=0, end=len(array)):
+            gmac.authenticate_additional_data(chunk)
+    return _finish_gmac(gmac)
 
 
-def _gmac(key: bytes, salt: bytes) -> Any:
-    ciphers = import_module("cryptography.hazmat.primitives.ciphers")  # most clients never need it
-    algorithm = ciphers.algorithms.AES(_hmac(key, (_DERIVING, salt)))
-    return ciphers.Cipher(algorithm, ciphers.modes.GCM(_NONCE)).encryptor()
+def _start_gmac(key: bytes, salt: bytes) -> Any:
+    # Import cryptography only now, because most clients never need it.
+    ciphers = import_module("cryptography.hazmat.primitives.ciphers")
+    single_use_key = _start_hmac(key, (_KEY_DERIVATION_PREFIX, salt)).digest()
+    cipher = ciphers.Cipher(ciphers.algorithms.AES(single_use_key), ciphers.modes.GCM(_NONCE))
+    return cipher.encryptor()
 
 
-def _tag_of(gmac: Any) -> bytes:
+def _finish_gmac(gmac: Any) -> bytes:
     gmac.finalize()
     return bytes(gmac.tag)
+
+
+def _read_with_length(data: Sliceable, start: int, end: int) -> Iterator[Buffer]:
+    """Yield the length of a span of ``data`` as 8 bytes, and then its contents in chunks."""
+    yield (end - start).to_bytes(8, "big")
+    for offset in range(start, end, STEP_BYTES):
+        yield data[offset : min(offset + STEP_BYTES, end)]
