@@ -27,8 +27,8 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     def all_made(module: ModuleType, name: str) -> list[Any]:
         made, kind = list[Any](), getattr(module, name)
 
-        def make(*arguments: Any) -> Any:
-            made.append(one := kind(*arguments))
+        def make(*arguments: Any, **options: Any) -> Any:
+            made.append(one := kind(*arguments, **options))
             return one
 
         monkeypatch.setattr(module, name, make)
