@@ -1,7 +1,8 @@
 """The connections between Raft voters: handshakes, keep-alives, and dropping of stale messages.
 
-A link is up once both sides know each other's session. A message counts only between the two
-sessions it was sent for, so messages from or to an earlier incarnation of a process are dropped.
+A hello names the member that it is meant for, and any other member ignores it: addresses change
+hands. A link is up once both sides know each other's session. Other messages count only
+between the two sessions they were sent for, so those from or to another process are dropped.
 
 A peer that speaks another version of the protocol gets no link. Nor does one of another cluster of
 the same name: terms and indices of two logs say nothing about each other. Nor does one that counts
@@ -33,7 +34,7 @@ from .messages import Body, OtherRaftProtocol, PeerHello, Raft, decode, encode_h
 
 log = logging.getLogger(__name__)
 
-UNHEARD_S = 1.0  # several hellos
+UNHEARD_S = 1.0  # several hellos; a link that stays down for so long is dialled anew
 
 
 class Wire(Protocol):
@@ -44,7 +45,7 @@ class Wire(Protocol):
         ...
 
     def reconnect(self, peer: str) -> None:
-        """Resolve the peer's address again, because its messages seem to reach another node."""
+        """Resolve the peer's address again, because its messages may be reaching another node."""
         ...
 
     def on_advertised(self, peer: str, address: str) -> None:
@@ -69,7 +70,7 @@ class _Peer:
     session: int = 0  # the newest that we know of; 0 if none
     is_up: bool = False
     heard_at: float = 0.0
-    unheard_since: float = math.inf  # we hear it, but it does not echo our session
+    dialled_at: float = math.inf  # while the link is down: since when, or the last new attempt
     is_mismatch_logged: bool = False  # a mismatch was logged since its last new session
 
 
@@ -152,6 +153,8 @@ class Links(Transport):  # type: ignore[misc]
         for peer in self._peers.values():
             if peer.is_up and now - peer.heard_at > self._link_timeout_s:
                 self._mark_down(peer)
+            if not peer.is_up:
+                self._redial_if_due(peer, now)
         if now >= self._next_hello:
             are_up = all(peer.is_up for peer in self._peers.values())
             self._next_hello = now + (self._link_timeout_s / 2 if are_up else self._keep_warm_s)
@@ -179,7 +182,7 @@ class Links(Transport):  # type: ignore[misc]
     # --- sessions ---------------------------------------------------------------------------------
 
     def _on_hello(self, peer: _Peer, hello: PeerHello) -> None:
-        if (hello.cluster, hello.sender) != (self._cluster, peer.node.id):
+        if (hello.cluster, hello.sender, hello.to) != (self._cluster, peer.node.id, self._id):
             self.refused += 1
             return
         if are_strangers(hello.founded, self.status().founded):
@@ -209,8 +212,6 @@ class Links(Transport):  # type: ignore[misc]
         if hello.echo == self._session:
             self._mark_up(peer)
             self.on_hello(peer.node.id, hello)
-        else:
-            self._on_unechoed_hello(peer)
         if is_new or hello.echo != self._session:
             self._send_hello(peer)
 
@@ -219,11 +220,11 @@ class Links(Transport):  # type: ignore[misc]
             hello = decode(data)
         except ValueError:
             return False
-        if not isinstance(hello, PeerHello):
+        if not isinstance(hello, PeerHello) or hello.to != self._id:
             return False
         answer = replace(hello, cluster=self._cluster, sender=self._id, group=self._group)
         answer = replace(answer, session=self._session, echo=hello.session, address=self._address)
-        self._wire.send(self.learner, encode_hello(answer))
+        self._wire.send(self.learner, encode_hello(replace(answer, to=self.learner)))
         return True
 
     def _refuse(self, peer: _Peer, why: str) -> None:
@@ -268,19 +269,19 @@ class Links(Transport):  # type: ignore[misc]
 
     def _mark_up(self, peer: _Peer) -> None:
         peer.heard_at = self._clock()
-        peer.unheard_since = math.inf
+        peer.dialled_at = math.inf
         if not peer.is_up:
             peer.is_up = True
             self._onNodeConnected(peer.node)
 
-    def _on_unechoed_hello(self, peer: _Peer) -> None:
-        """Reconnect to a peer whose keep-alive messages keep showing that it does not get ours.
+    def _redial_if_due(self, peer: _Peer, now: float) -> None:
+        """Reconnect to a peer whose link stays down, because another node may have its address.
 
-        Another node may have taken the peer's old address.
+        That node sends no answer. Nor need we hear from the peer, whose messages may go astray too.
         """
-        now = self._clock()
-        peer.unheard_since = min(peer.unheard_since, now)
-        if now - peer.unheard_since > UNHEARD_S:
+        peer.dialled_at = min(peer.dialled_at, now)
+        if now - peer.dialled_at > UNHEARD_S:
+            peer.dialled_at = now
             self._wire.reconnect(peer.node.id)
 
     def _mark_down(self, peer: _Peer) -> None:
@@ -304,6 +305,7 @@ class Links(Transport):  # type: ignore[misc]
             founded=status.founded,
             voters=self._voters,
             address=self._address,
+            to=peer.node.id,
         )
         self._wire.send(peer.node.id, encode_hello(hello))
 

@@ -56,6 +56,7 @@ class PeerHello:
         founded: Distinguishes clusters of the same name; see `Application`.
         voters: A checksum of the ids of the voters that the sender counts.
         address: Where the sender can be reached; may be empty.
+        to: The id of the node that the message is meant for.
     """
 
     cluster: Text
@@ -70,6 +71,7 @@ class PeerHello:
     founded: Text = ""
     voters: Unsigned = 0
     address: Text = ""
+    to: Text = ""
 
 
 @dataclass(frozen=True, slots=True)

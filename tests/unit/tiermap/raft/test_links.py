@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import cbor2
@@ -152,11 +152,17 @@ def test_a_member_whose_clock_was_set_back_takes_a_later_session(a: End, b: End)
 
 def test_other_clusters_and_other_names_are_refused(b: End) -> None:
     for hello in (PeerHello("other", "a", 1, 200, 0, 1), PeerHello("c", "x", 1, 200, 0, 1)):
-        b.links.receive("a", encode_hello(hello))
-    b.links.receive("x", encode_hello(PeerHello("c", "x", 1, 200, 0, 1)))
+        b.links.receive("a", encode_hello(replace(hello, to="b")))
+    b.links.receive("x", encode_hello(PeerHello("c", "x", 1, 200, 0, 1, to="b")))
     assert b.links.refused == 3
     assert b.log == []
     assert b.sent == []
+
+
+def test_a_hello_for_another_member_is_ignored(b: End) -> None:
+    """It echoes that member's session, which would otherwise make this one end all its links."""
+    b.links.receive("a", encode_hello(PeerHello("c", "a", 1, 999, 0, 1, to="x")))
+    assert (b.links.refused, b.log, b.sent) == (1, [], [])
 
 
 def test_garbage_is_counted_and_nothing_else(b: End) -> None:
@@ -216,17 +222,16 @@ def test_a_wire_that_refuses_takes_the_link_down(a: End, b: End) -> None:
     assert a.log == ["down"]
 
 
-def test_a_peer_that_does_not_echo_our_hellos_is_dialled_again(a: End, b: End) -> None:
-    """It has another address now, and another node has its old one."""
-    for a.now in (0.0, 0.5, 1.0, 1.5):
-        b.now = a.now
-        b.links.tick()
-        sent, b.sent = b.sent, []
-        for data in sent:
-            a.links.receive("b", data)
-        assert ("b is elsewhere" in a.log) == (a.now > 1.0)
+def test_a_peer_whose_link_stays_down_is_dialled_again(a: End, b: End) -> None:
+    """Other nodes have the old addresses of both, so neither hears from the other."""
+    for a.now in (0.0, 0.5, 1.0, 1.5, 2.0):
+        a.links.tick()
+        assert a.log.count("b is elsewhere") == (a.now > 1.0)
     talk(a, b)
     assert "up" in a.log
+    a.now += 1.5
+    a.links.tick()
+    assert a.log.count("b is elsewhere") == 1
 
 
 def test_a_peer_that_missed_that_the_voters_changed_is_told_and_gets_no_link(
