@@ -85,7 +85,7 @@ def run_client(client: Client, count: int, seconds: float, is_over: Callable[[],
 
 def view_of(admin: Admin) -> View:
     tier_map = admin.hello()
-    statuses = {member.id: admin.status_of(member.address) for member in tier_map.present}
+    statuses = {member.id: admin.status_of(member.id) for member in tier_map.present}
     return View(tier_map, {node: status for node, status in statuses.items() if status})
 
 

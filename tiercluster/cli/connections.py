@@ -64,7 +64,7 @@ def read_statuses(admin: Admin, members: Iterable[Member]) -> dict[str, NodeStat
 
     def status_of(member: Member) -> NodeStatus | None:
         try:
-            return admin.status_of(member.address)
+            return admin.status_of(member.id)
         except TierclusterError:
             return None
 

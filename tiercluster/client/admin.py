@@ -35,6 +35,7 @@ from tiercluster.operations.steps import Step, run
 from tiercluster.tiermap import (
     Command,
     Event,
+    Member,
     NodeState,
     OutcomeCode,
     RecoverVoters,
@@ -137,11 +138,11 @@ class Admin:
                 error = unavailable
         raise error or DeadlineExceeded("no member reached a decision in time")
 
-    def status_of(self, address: str) -> NodeStatus | None:
+    def status_of(self, node: str) -> NodeStatus | None:
         """Fetch a node's status report.
 
         Args:
-            address: The node's address, as it appears in the tier map.
+            node: The node's ID, or its address as it appears in the tier map.
 
         Returns:
             The report, or None if the node does not answer or is not in the map.
@@ -150,11 +151,11 @@ class Admin:
             at, tier_map = self._kept
             if monotonic() > at + MAP_KEPT_S:
                 tier_map = self.hello()
-            node = next((m.id for m in tier_map.members if m.address == address), None)
-            if node is None:
+            member = tier_map.member(node) or _member_at(tier_map, node)
+            if member is None:
                 return None
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
-            return decode_status(self._request(node, Kind.STATUS, StatusQuery(), timeout))
+            return decode_status(self._request(member.id, Kind.STATUS, StatusQuery(), timeout))
         except (Unavailable, DeadlineExceeded):
             return None
 
@@ -252,6 +253,12 @@ class Admin:
         self._pool.call(operation, timeout or self._timeout)
         assert operation.result is not None
         return operation.result
+
+
+def _member_at(tier_map: TierMap, address: str) -> Member | None:
+    """Return the member at an address. Members that are away may still be listed there, too."""
+    there = [member for member in tier_map.members if member.address == address]
+    return max(there, key=lambda m: (m.state is NodeState.UP, m.since_version), default=None)
 
 
 def _decided(result: Result) -> Decided:

@@ -165,8 +165,8 @@ class StagedAdmin:
             raise UnknownRef(outcome.reason)
         return Decided(str(outcome.code), outcome.reason, outcome.version)
 
-    def status_of(self, address: str) -> NodeStatus | None:
-        found = next((m.id for m in self._cluster.map.members if m.address == address), None)
+    def status_of(self, node: str) -> NodeStatus | None:
+        found = next((m.id for m in self._cluster.map.members if node in (m.id, m.address)), None)
         if found is None or found in self._cluster.silent:
             return None
         return self._cluster.status(found)

@@ -14,10 +14,10 @@ def test_all_members_are_asked_but_only_so_many_at_once() -> None:
     members = [Member(f"n{n}", f"host:{n}") for n in range(1, 1 + 8 * MAX_CONCURRENT)]
     together, askers = threading.Barrier(MAX_CONCURRENT, timeout=WAIT_TIMEOUT_S), set()
 
-    def status_of(address: str) -> str:
+    def status_of(node: str) -> str:
         askers.add(threading.current_thread())
         together.wait()
-        return address
+        return node
 
-    assert read_statuses(Mock(status_of=status_of), members) == {m.id: m.address for m in members}
+    assert read_statuses(Mock(status_of=status_of), members) == {m.id: m.id for m in members}
     assert len(askers) == MAX_CONCURRENT

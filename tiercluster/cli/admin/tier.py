@@ -345,8 +345,7 @@ def preview(view: View, member: Member, drain: Drain) -> Preview:
     outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
     refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""
     if not (refused or drain.force):
-        statuses = {m.address: view.statuses.get(m.id) for m in view.map.up}
-        refused = loss_by(drain, view.map, statuses.get)
+        refused = loss_by(drain, view.map, view.statuses.get)
     return Preview(ref, refused, _goes_to(view, member, ref.tier), view.statuses.get(ref.node))
 
 

@@ -237,7 +237,7 @@ def _raft_of(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:
     member = proposals.find_member(tier_map, node)
     until = monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
-        if (status := admin.status_of(member.address)) is not None:
+        if (status := admin.status_of(member.id)) is not None:
             return status.raft
         if monotonic() >= until:
             break
@@ -314,7 +314,7 @@ def _undecided(admin: Admin) -> str:
 def _missing(admin: Admin) -> str:
     """Return a message that lists the voters, and says which of them do not answer."""
     voters = admin.hello().voters
-    silent = [m.id for m in voters if admin.status_of(m.address) is None]
+    silent = [m.id for m in voters if admin.status_of(m.id) is None]
     named = f"the voters are {', '.join(m.id for m in voters)}"
     if not silent:
         return f"{named}, and all of them are responding: try again"

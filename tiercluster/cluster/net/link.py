@@ -208,6 +208,14 @@ class Link:
         with contextlib.suppress(zmq.ZMQError):  # there is no connection to close
             self.socket.disconnect(f"tcp://{self.endpoint}")
 
+    def expect(self, node: str) -> None:
+        """Assume that this member has the link's address, unless a node there has given its id.
+
+        A map has two members at one address if one has taken it over while the other is away.
+        """
+        if self.cluster is None:
+            self.node = node
+
     @property
     def is_searching(self) -> bool:
         """Whether the node's host name is being looked up, and has never resolved before."""

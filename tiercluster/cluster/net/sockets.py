@@ -126,14 +126,6 @@ def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
     return frames
 
 
-def receive_message(socket: Socket) -> list[zmq.Frame]:
-    """Receive a message as frames with connection metadata; zmq.Again if none is waiting."""
-    frames = [socket.recv(NOBLOCK, copy=False)]
-    while frames[-1].more:
-        frames.append(socket.recv(NOBLOCK, copy=False))
-    return frames
-
-
 def user_of(frame: zmq.Frame) -> bytes:
     """Return the authenticated (ZAP) public key of the frame's sender; empty if there is none."""
     try:

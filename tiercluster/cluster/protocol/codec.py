@@ -4,11 +4,11 @@ A message is ``[header, body]``, or ``[header]`` if the body is empty. The heade
 array. The body is all values of the message back to back, so that a hundred values cost one frame.
 A request's header is
 
-    [version, kind, rid, map_version, deadline_ms, client, retry, fields]
+    [version, kind, rid, map_version, deadline_ms, client, retry, fields, node, founded]
 
-in which ``retry`` may also be [prior, began_ms], or [retry, prior, began_ms, *Slow],
-
-and a reply's (kind + REPLY)
+in which ``retry`` may also be [prior, began_ms], or [retry, prior, began_ms, *Slow]. The last two
+items name the recipient, and are left out if any member may answer. A reply's header (kind + REPLY)
+is
 
     [version, kind, rid, map_version, clock_ms, status, fields]
 
@@ -49,8 +49,9 @@ from .messages import (
     WireError,
 )
 
-_REQUEST_FIELDS = 8  # the length of a request's header array
-_REPLY_FIELDS = 7
+_RECIPIENT_AT = 8  # in a request's header array
+_REQUEST_LENGTHS = _RECIPIENT_AT + 2, _RECIPIENT_AT
+_REPLY_LENGTHS = (7,)
 _DEPTH = 3  # header, fields, list
 _MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
 _SMALL_HEADER_BYTES = 2**17  # such a header decodes in milliseconds, whatever it holds
@@ -73,12 +74,14 @@ def encode_request(r: Request) -> list[bytes]:
     if r.slow:
         retry = (int(r.retry), r.prior, r.began_ms, *r.slow)
     head = (PROTOCOL, int(r.kind), r.rid, r.map_version, r.deadline_ms, r.client, retry, fields)
-    header = cbor2.dumps(head, encoders=ENCODERS)
+    header = cbor2.dumps(head + r.to, encoders=ENCODERS)
     return [header, r.body] if r.body else [header]
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:
-    _, number, rid, version, deadline, client, retry, plain = _header(frames, _REQUEST_FIELDS)
+    header = _header(frames, _REQUEST_LENGTHS)
+    _, number, rid, version, deadline, client, retry, plain = header[:_RECIPIENT_AT]
+    to = header[_RECIPIENT_AT:]  # only ever compared, so items of other types match no node
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("invalid client id")
     kind, unpack = _REQUESTS.get(number) or _unknown_kind(number)
@@ -89,13 +92,13 @@ def decode_request(frames: Sequence[bytes]) -> Request:
     body = frames[1] if len(frames) == 2 else b""
     if type(retry) is bool:
         fields.check(len(body))
-        return Request(kind, rid, version, deadline, client, retry, fields, body)
+        return Request(kind, rid, version, deadline, client, retry, fields, body, to)
     is_retry, prior, began_ms, slow = _history(retry)
     if slow and slow.body_of and (body or kind is not Kind.STORE):
         raise WireError("only a store without a body can take that of another")
     fields.check(slow.body_bytes if slow and slow.body_of else len(body))
     head = kind, rid, version, deadline, client, is_retry
-    return Request(*head, fields, body, prior, began_ms, slow)
+    return Request(*head, fields, body, to, prior, began_ms, slow)
 
 
 def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
@@ -120,7 +123,7 @@ def encode_reply(r: Reply) -> list[bytes]:
 
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
-    _, number, rid, version, clock, status_number, plain = _header(frames, _REPLY_FIELDS)
+    _, number, rid, version, clock, status_number, plain = _header(frames, _REPLY_LENGTHS)
     kind, unpack_result = _REPLIES.get(number) or _unknown_kind(number)
     if type(status_number) is not int or status_number not in _STATUSES:
         raise WireError(f"unknown status {status_number!r:.20}")
@@ -145,7 +148,7 @@ def decode_plain(data: bytes) -> Any:
         raise WireError(str(error)) from None
 
 
-def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
+def _header(frames: Sequence[bytes], lengths: tuple[int, ...]) -> tuple[Any, ...]:
     """Decode the header of a request or a reply, and validate the fields common to both."""
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
@@ -158,7 +161,7 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
         header = parse(data, _DEPTH)
     except ValueError as error:
         raise WireError(f"invalid header: {error}") from None
-    if type(header) is tuple and len(header) == length:
+    if type(header) is tuple and len(header) in lengths:
         protocol, kind, rid, version, clock = header[:5]
         if (
             type(protocol) is type(kind) is type(rid) is type(version) is type(clock) is int
@@ -166,17 +169,17 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
             and not (rid | version | clock) >> 63
         ):
             return header
-    raise _invalid(header, length)
+    raise _invalid(header, lengths)
 
 
-def _invalid(header: Any, length: int) -> WireError:
+def _invalid(header: Any, lengths: tuple[int, ...]) -> WireError:
     if type(header) is not tuple or not header or type(header[0]) is not int or header[0] < 1:
         return WireError("not a header of this protocol")
     if header[0] != PROTOCOL:
-        if length == _REQUEST_FIELDS:
+        if lengths == _REQUEST_LENGTHS:
             return OtherProtocol("the client", header[0], "this node")
         return OtherProtocol("the node", header[0], "this client")
-    if len(header) != length:
+    if len(header) not in lengths:
         return WireError(f"a header of {len(header)} fields")
     return WireError("a header field is not an integer in range")
 

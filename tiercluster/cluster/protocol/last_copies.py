@@ -37,7 +37,7 @@ from tiercluster.tiermap import (
 
 from .node_status import NodeStatus
 
-StatusOf = Callable[[str], NodeStatus | None]  # by address
+StatusOf = Callable[[str], NodeStatus | None]  # by member id
 _Count = Callable[[Member, str], int]
 
 
@@ -68,7 +68,7 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
     ask = cache(status_of)
 
     def count(member: Member, counter: str) -> int:
-        status = ask(member.address) if member.state is NodeState.UP else None
+        status = ask(member.id) if member.state is NodeState.UP else None
         return status.count(counter) if status else 0
 
     named = [m for m in tier_map.present if m.id in (command.node, *command.along)]

@@ -109,6 +109,7 @@ class Status(IntEnum):
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
     WAITING = 14  # no answer yet, but a sign of life: the request waits for a disk or a new map
+    MISDIRECTED = 15  # not applied: the request is meant for another member (`Request.to`)
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
@@ -1410,6 +1411,9 @@ REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind
 
 # --- Whole messages -------------------------------------------------------------------------------
 
+_PEER_CLUSTER = Kind.PEER_CLUSTER  # avoids a slow enum lookup, like OK
+_NO_CLIENT = bytes(CLIENT_ID_BYTES)
+
 
 @dataclass(frozen=True, slots=True)
 class Sender:
@@ -1444,6 +1448,12 @@ class Slow(NamedTuple):
     body_bytes: int = 0
 
 
+# A member's id, and the `TierMap.founded` of its cluster. Every request has one, and a named tuple
+# would take longer to create and to encode.
+Recipient = tuple[str, str] | tuple[()]
+ANY_MEMBER: Recipient = ()
+
+
 @message
 class Request:
     """A whole request. Times here and in a `Reply` are on the answering node's monotonic clock.
@@ -1453,6 +1463,8 @@ class Request:
         deadline_ms: When the request becomes void; 0 for never.
         client: Eight random bytes that identify the sender for its lifetime.
         retry: The request has been sent before.
+        to: The member that the request is meant for. Any other node refuses it, because an address
+            may have passed from one node to another.
         prior: The id of an earlier request for the same SET, or other write of one key, which a
             node may have applied. It is sent in place of ``retry``, together with ``began_ms``.
         began_ms: No later than when the first such request was sent.
@@ -1468,17 +1480,35 @@ class Request:
     retry: bool
     fields: Fields
     body: bytes = b""
+    to: Recipient = ANY_MEMBER
     prior: int = 0
     began_ms: int = 0
     slow: Slow | None = None
     sender: Sender = UNBOUND
 
     @staticmethod
-    def plain(kind: Kind, rid: int, client: bytes, fields: Fields, map_version: int = 0) -> Request:
+    def plain(
+        kind: Kind,
+        rid: int,
+        client: bytes,
+        fields: Fields,
+        map_version: int = 0,
+        to: Recipient = ANY_MEMBER,
+    ) -> Request:
         """Return a first attempt that has neither a deadline nor a body."""
         return Request(
-            kind, rid, map_version, deadline_ms=0, client=client, retry=False, fields=fields
+            kind, rid, map_version, deadline_ms=0, client=client, retry=False, fields=fields, to=to
         )
+
+    @staticmethod
+    def to_peer(
+        to: Recipient, kind: Kind, rid: int, map_version: int, fields: Fields, body: bytes
+    ) -> Request:
+        """Return a request from one member to another. It has no deadline and no client."""
+        if kind is _PEER_CLUSTER:  # it asks who has this address now
+            to = ANY_MEMBER
+        # Keywords would slow down every replicated write.
+        return Request(kind, rid, map_version, 0, _NO_CLIENT, False, fields, body, to)  # noqa: FBT003
 
 
 @message

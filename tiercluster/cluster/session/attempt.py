@@ -73,7 +73,9 @@ POLL_S = 0.02
 
 _NUMBERS = count(1)  # numbers the calls; unlike an `id`, a number is never reused
 # These statuses mean that the node asked last has not applied the request.
-_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED})
+# After these refusals a call asks again and again, until the node is ready or the map changes.
+TRY_AGAIN = frozenset({Status.RETRY, Status.FENCED, Status.MISDIRECTED})
+_NOT_APPLIED = TRY_AGAIN | {Status.STALE_MAP, Status.SHED}
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
@@ -427,7 +429,7 @@ class Attempt:
             case Status.STALE_MAP:
                 delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
                 self._replan(subcall, "the map was stale", now + delay)
-            case Status.RETRY | Status.FENCED:
+            case Status.RETRY | Status.FENCED | Status.MISDIRECTED:
                 self._replan(subcall, text or "not ready", now + self._backoff(subcall))
             case Status.SHED:
                 self._shed(subcall, now, text)
@@ -678,7 +680,7 @@ class Subcall:
             self.fenced_by = self.node if status is Status.FENCED else None
         if status is Status.SHED:
             self.shed += 1
-        elif status in (Status.RETRY, Status.FENCED):
+        elif status in TRY_AGAIN:
             self.polls = True
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)

@@ -474,7 +474,7 @@ class Members:
                 self.links[member.address].redial()
         advertised = {m.id: self.links[m.address] for m in members if m.address in self.links}
         for node, link in advertised.items():
-            link.node = node
+            link.expect(node)
         aliases = self._aliases({m.address for m in members})
         # The link that has answered first stays, because switching would resend requests.
         kept = {
@@ -577,7 +577,7 @@ class Members:
         if member is None or not member.address:
             return None
         link = self.links.get(member.address) or self._open(member.address)
-        link.node = node
+        link.expect(node)
         self.by_node[node] = link
         return link
 
@@ -825,12 +825,13 @@ def _has_failed(link: Link, since: float) -> bool:
 class MapFeed:
     """A session's newest tier map, updated from newer snapshots and deltas of the same cluster."""
 
-    __slots__ = ("cluster", "router", "version")
+    __slots__ = ("cluster", "founded", "router", "version")
 
     def __init__(self, router: Router | None = None) -> None:
         self.router = router
         self.version = router.version if router else 0
         self.cluster = router.tier_map.identity if router else None
+        self.founded = router.tier_map.founded if router else ""
 
     def apply(self, update: MapUpdate, version: int) -> bool:
         """Apply a snapshot or a delta.
@@ -878,6 +879,7 @@ class MapFeed:
         self.router = Router(tier_map)
         self.version = tier_map.version
         self.cluster = tier_map.identity
+        self.founded = tier_map.founded
         return True
 
 

@@ -59,7 +59,7 @@ from tiercluster.operations.interface import ClientClosed, Counts
 from tiercluster.operations.operations import Operation, Patience
 from tiercluster.platforms.polling import must_poll, pollable_pipe
 
-from .attempt import Attempt, RetryBudget, Sent, Subcall
+from .attempt import TRY_AGAIN, Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
 from .operations import WIRE_FORMS, KeyIndices, MapOp, build_request, fits_one_message, kind_of
 
@@ -347,11 +347,11 @@ class Session:
         if not subsets or deadline - now < len(subsets) * _MIN_TIME_S:
             return self.begin(operation, now, deadline)
         waiting: list[_InFlight] = []
-        for link, subset in subsets:
+        for node, link, subset in subsets:
             members.last_rid = rid = members.last_rid + 1
             epoch = link.epoch
             stamp = link.stamp(deadline)
-            way = link.send_request(self._encode(operation, subset, rid, stamp))
+            way = link.send_request(self._encode(operation, subset, node, rid, stamp))
             if way is None:
                 break
             waiting.append(_InFlight(way, link, subset, rid, epoch, stamp))
@@ -362,7 +362,7 @@ class Session:
         if detour is None and not unsent:
             self._count(operation)
             return None
-        left = [subset for _, subset in unsent]
+        left = [subset for _, _, subset in unsent]
         detour = detour or _Detour()
         if detour.left:
             left = [detour.left, *left]
@@ -372,14 +372,16 @@ class Session:
         return attempt
 
     def _encode(
-        self, operation: Operation, subset: KeyIndices, rid: int, stamp: int
+        self, operation: Operation, subset: KeyIndices, node: str, rid: int, stamp: int
     ) -> list[bytes]:
         kind, build, _ = WIRE_FORMS[type(operation)]
         asked, body = build(operation, subset)
         kind = kind or kind_of(operation)
-        version = self.feed.version
+        to = node, self.feed.founded
         # Every request passes here, and keyword arguments would slow it down.
-        return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))  # noqa: FBT003
+        return encode_request(
+            Request(kind, rid, self.feed.version, stamp, self.client, False, asked, body, to)  # noqa: FBT003
+        )
 
     def _await_reply(
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
@@ -626,7 +628,7 @@ class Session:
             self._apply_map(link, reply)
         elif reply.status is Status.DEADLINE:
             link.offset_ms = reply.clock_ms - now * 1000
-        elif reply.status in (Status.RETRY, Status.FENCED):
+        elif reply.status in TRY_AGAIN:
             self.members.ask_others_for_map(link, now)
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
@@ -791,10 +793,10 @@ class Session:
         if is_slow and not is_repeated and not self._enter_small_window(link, operation, subcall):
             return False
         if is_repeated:
-            sent = _repetition(attempt, subcall, link, size_bytes)
+            sent = _repetition(attempt, subcall, node, link, size_bytes)
         else:
             members.last_rid += 1
-            sent = _new_request(attempt, subcall, link, members.last_rid, size_bytes)
+            sent = _new_request(attempt, subcall, node, link, members.last_rid, size_bytes)
         frames = self._frames(operation, subcall, link, sent)
         if link.send_request(frames) is None:
             return False
@@ -844,7 +846,8 @@ class Session:
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
         head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
-        return encode_request(Request(*head, asked, body, subcall.prior, began_ms, slow))
+        to = sent.node, self.feed.founded
+        return encode_request(Request(*head, asked, body, to, subcall.prior, began_ms, slow))
 
     # --- the whole session ------------------------------------------------------------------------
 
@@ -880,17 +883,19 @@ def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
 
-def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_bytes: int) -> Sent:
+def _new_request(
+    attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, size_bytes: int
+) -> Sent:
     is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
     kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
     deadline = attempt.deadline_for(subcall, kept_s)
     kept_ms = int((subcall.horizon - deadline) * 1000)
     if link.path.slack_s and not attempt.operation.is_write:
         deadline = max(deadline, link.pulse.quiet_at)  # a late read does no harm
-    return Sent(link.node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
+    return Sent(node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
 
 
-def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int) -> Sent:
+def _repetition(attempt: Attempt, subcall: Subcall, node: str, link: Link, size_bytes: int) -> Sent:
     """Return the id and the deadline with which to resend a request, as a `Sent` record.
 
     The deadline follows the call's, but never past the time at which the node forgets the request's
@@ -904,7 +909,7 @@ def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int)
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
     stamp = subcall.stamp + later_ms
     kept_ms = subcall.kept_ms - later_ms
-    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
+    return Sent(node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:
@@ -916,8 +921,8 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
 
 def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
-) -> Sequence[tuple[Link, KeyIndices]]:
-    """Return the connection to each node that owns some of the keys, with those keys' indices.
+) -> Sequence[tuple[str, Link, KeyIndices]]:
+    """Return each node that owns some of the keys, with its connection and those keys' indices.
 
     The result is empty if the call needs the full retry logic from the start: a connection is
     missing or slow, or the keys do not fit in one message.
@@ -925,12 +930,13 @@ def _subsets_by_link(
     keys = operation.keys
     size_bytes = operation.total_size()
     if len(keys) == 1:
-        link = links.get(operation.node or router.owner_of(keys[0]) or "")
+        only = operation.node or router.owner_of(keys[0]) or ""
+        link = links.get(only)
         if link is None or link.offset_ms is None or type(operation) is MapOp:
             return ()
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
-        return ((link, _ONE),)
+        return ((only, link, _ONE),)
     if not keys or not fits_one_message(operation):
         return ()
     node = operation.node or router.sole_owner(keys)
@@ -943,7 +949,7 @@ def _subsets_by_link(
             return ()
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
-        linked.append((link, tuple(subset)))
+        linked.append((owner or "", link, tuple(subset)))
     return linked
 
 

@@ -229,7 +229,7 @@ def bind(sender: Credential, request: Request) -> Request:
     client = _own_id(sender, request.client)
     r = request  # copied field by field, because `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
-    return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, sender.as_sender)
+    return Request(*head, fields, r.body, r.to, r.prior, r.began_ms, r.slow, sender.as_sender)
 
 
 def without_denied_claims(sender: Credential, request: Request) -> Request:

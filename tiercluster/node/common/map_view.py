@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tiercluster.tiermap import MapState, Member, NodeState, encode_map
+from tiercluster.cluster.protocol.messages import Recipient
+from tiercluster.tiermap import MapState, Member, NodeState, are_strangers, encode_map
 
 SPREAD_S = 3.0  # how long members that are short of CPU time may take to apply a new map
 
@@ -24,6 +25,7 @@ class MapView:
         self.state = MapState()
         self.map = self.previous = self.state.map
         self.version = self.map.version
+        self.as_recipient: Recipient = node, self.map.founded  # how requests name this node
         self.applied_at = now  # monotonic seconds
         self.me: Member | None = None
         self.incarnation = ""  # of this process, while it is UP
@@ -41,6 +43,7 @@ class MapView:
         self.state = state
         self.map = new
         self.version = new.version
+        self.as_recipient = self.node, new.founded
         self.applied_at = now
         self.members = {m.id: m for m in new.members}
         self.me = me = self.members.get(self.node)
@@ -54,6 +57,13 @@ class MapView:
         if new.is_replicating:
             self.last_replicated = new.version
         self._encoded = self._encoded_in_full = b""
+
+    def is_someone_else(self, recipient: Recipient) -> bool:
+        """Return whether a request names another member, or a namesake in another cluster."""
+        if not recipient:
+            return False
+        node, founded = recipient
+        return node != self.node or are_strangers(founded, self.map.founded)
 
     def is_spreading(self, now: float) -> bool:
         """Return whether this map is so new that healthy members may not have applied it yet."""

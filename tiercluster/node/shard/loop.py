@@ -93,6 +93,7 @@ class ShardLoop:
     ) -> None:
         self._access = access or AccessCheck()
         self._core = core
+        self._view = core.view
         self._step = step
         self._shell = shell
         self._unread = unread
@@ -213,8 +214,12 @@ class ShardLoop:
     def request_received(
         self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
     ) -> None:
-        """Check the sender's rights, and then defer the request or give it to the core."""
+        """Check the recipient and the sender's rights; then defer the request or handle it."""
         now = self._clock()
+        # The comparison spares most requests the call.
+        if request.to != self._view.as_recipient and self._view.is_someone_else(request.to):
+            self._refuse_misdirected(identity, request, now)
+            return
         if (kind := request.kind) in sender.checked:
             if refusal := self._access.refusal(sender, kind, request.fields):
                 self._core.reports.count("forbidden")
@@ -229,6 +234,21 @@ class ShardLoop:
         if may_wait and has_room and self._defer(identity, request, is_late):
             return
         self._step(Requested(identity, request, has_room), now)
+
+    def _refuse_misdirected(self, identity: bytes, request: Request, now: float) -> None:
+        """Refuse a request that is meant for the node which had this address before.
+
+        The core never sees such a request, so no handler needs to think of it.
+        """
+        # 1. All nodes crash, and n2 comes back at the address that n3 had.
+        # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
+        # 3. n2 would grant n1 a lease on two links, and one member would count as two.
+        # 4. n2 would also grant itself a lease, and then wait for ever to hear from its holder.
+        self._core.reports.count_refused(Status.MISDIRECTED)
+        refusal = Refusal(f"another node, {self._view.node}, now answers at its address")
+        self._step(
+            Intercepted(identity, request.rid, request.kind, Status.MISDIRECTED, refusal), now
+        )
 
     def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
         """Queue a bulk request, or a slow client's read, for later if it should not run now.

@@ -80,7 +80,6 @@ class ClientPort:
         # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
         router.sndhwm = 2 * SEND_MESSAGES
         router.handshake_ivl = HANDSHAKE_MS  # clients may be far away
-        router.routing_id = settings.id.encode()  # see `PeerLinks`
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)

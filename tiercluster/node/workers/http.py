@@ -404,8 +404,8 @@ class MemberReports:
         self._client = os.urandom(CLIENT_ID_BYTES)
         self._rid = 0
         self._context: Context | None = None
-        self._links: dict[str, Link] = {}  # by address
-        self._answers: dict[str, dict[Kind, tuple[float, Result]]] = {}  # by address
+        self._links: dict[str, Link] = {}  # by member
+        self._answers: dict[str, dict[Kind, tuple[float, Result]]] = {}  # by member
 
     @property
     def has_keys(self) -> bool:
@@ -452,53 +452,58 @@ class MemberReports:
         kept_s: float,
     ) -> dict[str, T]:
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        addresses = {m.address for m in others[:MAX_MEMBERS]}
-        timeout_s = ANSWER_S if addresses <= self._links.keys() else CONNECT_S
+        addresses = {m.id: m.address for m in others[:MAX_MEMBERS]}
+        linked = {node: link.address for node, link in self._links.items()}
+        timeout_s = ANSWER_S if addresses.items() <= linked.items() else CONNECT_S
         try:
             self._connect(addresses)
         except (zmq.ZMQError, TierclusterError):  # no descriptor is left
             self.close()
-        self._gather(kind, fields, monotonic() + timeout_s)
+        self._gather(kind, fields, tier_map.founded, monotonic() + timeout_s)
         least = monotonic() - kept_s
         decoded = {}
         for member in others:
-            at, answer = self._answers.get(member.address, {}).get(kind, (least, Result()))
+            at, answer = self._answers.get(member.id, {}).get(kind, (least, Result()))
             if at > least:
                 with suppress(TierclusterError):  # a refusal, or malformed
                     decoded[member.id] = decode(answer)
         return decoded
 
-    def _connect(self, addresses: set[str]) -> None:
-        for gone in self._links.keys() - addresses:
-            self._links.pop(gone).close()
-            self._answers.pop(gone, None)
-        for new in addresses - self._links.keys():
-            self._context = self._context or new_context()
-            self._links[new] = Link(self._context, new, self._keys)
+    def _connect(self, addresses: dict[str, str]) -> None:
+        """Keep a link to each of these members, at its address, and close all other links."""
+        for node, link in list(self._links.items()):
+            if addresses.get(node) != link.address:
+                self._links.pop(node).close()
+                self._answers.pop(node, None)
 
-    def _gather(self, kind: Kind, fields: Fields, until: float) -> None:
+        for node in addresses.keys() - self._links.keys():
+            self._context = self._context or new_context()
+            self._links[node] = Link(self._context, addresses[node], self._keys)
+
+    def _gather(self, kind: Kind, fields: Fields, founded: str, until: float) -> None:
         """Ask all members, and collect answers until all have arrived or time is up."""
         self._rid += 1
-        request = Request.plain(kind, self._rid, self._client, fields)
-        frames = encode_request(request)
-        unsent = set(self._links)
+        unsent = {
+            node: Request.plain(kind, self._rid, self._client, fields, to=(node, founded))
+            for node in self._links
+        }
         waiting = dict(self._links)
         while waiting and (now := monotonic()) < until:
-            for address, link in list(waiting.items()):
+            for node, link in list(waiting.items()):
                 link.read_monitor(now)
-                if address in unsent and link.send(frames):
-                    unsent.discard(address)
-                if self._receive(link, now):
-                    del waiting[address]
+                if node in unsent and link.send(encode_request(unsent[node])):
+                    del unsent[node]
+                if self._receive(node, link, now):
+                    del waiting[node]
             if waiting:
                 # No event signals that a new connection has become writable.
                 wait_for(waiting.values(), min(until - now, RESEND_S) if unsent else until - now)
 
-    def _receive(self, link: Link, now: float) -> bool:
+    def _receive(self, node: str, link: Link, now: float) -> bool:
         """Store the replies received from a member; return True if the latest query is answered."""
         try:
             while (reply := link.receive(now)) is not None:
-                self._answers.setdefault(link.address, {})[reply.kind] = now, reply.fields
+                self._answers.setdefault(node, {})[reply.kind] = now, reply.fields
                 if reply.rid == self._rid:
                     return True
         except (ValueError, TierclusterError):  # a malformed reply

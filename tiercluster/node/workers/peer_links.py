@@ -23,10 +23,9 @@ from math import inf
 import zmq
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS, is_readable, receive_message
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS, NOBLOCK, is_readable, receive_frames
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
-    CLIENT_ID_BYTES,
     MAX_BODY_BYTES,
     MAX_HEADER_BYTES,
     Fields,
@@ -35,6 +34,7 @@ from tiercluster.cluster.protocol.messages import (
     OtherProtocol,
     Reply,
     Request,
+    Status,
     WireError,
 )
 from tiercluster.common.clock import monotonic
@@ -61,6 +61,7 @@ BACKLOG = 512
 RECONNECT_MS = 50
 RECONNECT_MAX_MS = 500
 _PING = Kind.PEER_PING
+_MISDIRECTED = Status.MISDIRECTED
 
 
 @dataclass(slots=True)
@@ -174,8 +175,7 @@ class PeerLinks:
         link = self._links.get(node)
         if link is None:
             return False
-        # No deadline, no client, and no retry. Keywords would slow down every replicated write.
-        request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)  # noqa: FBT003
+        request = Request.to_peer((node, self._map.founded), kind, rid, version, fields, body)
         self._poller.used.update(link.dialer.sockets)
         if kind is _PING and node in self._ping_links:
             # No pings without the main connection: their answers would have us take back a replica
@@ -211,16 +211,13 @@ class PeerLinks:
         return False
 
     def _read(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
-        """Return the next reply from a member, or None if there is none or it is invalid."""
+        """Return the next reply from a member, or None if there is none or it is invalid.
+
+        If another node has answered, the member counts as silent, and its address is dialled anew.
+        """
         try:
-            frames = receive_message(socket)
-            # Each node names itself when a peer connects, because addresses change hands:
-            # 1. n2 dies, and n3 is started again at the address that n2 had.
-            # 2. Our link to n2 reconnects, so our pings to both of them reach n3.
-            # 3. n3 grants the lease on both links, and one member would count as two.
-            # Only the question which cluster listens at that address is meant for anybody.
-            reply = decode_reply([frame.bytes for frame in frames])
-            if frames[0].get("Identity") == node or reply.kind is Kind.PEER_CLUSTER:
+            reply = decode_reply(receive_frames(socket, NOBLOCK))
+            if reply.status is not _MISDIRECTED:
                 return reply
         except zmq.Again:
             pass

@@ -22,10 +22,12 @@ from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
+    ANY_MEMBER,
     CLIENT_ID_BYTES,
     Fields,
     Hello,
     Kind,
+    Recipient,
     Request,
     Result,
     StatusQuery,
@@ -248,10 +250,13 @@ class Node:
 
     def _ask_statuses(self, members: tuple[Member, ...], keys: CurveKeys | None) -> None:
         """Tell the control worker the statuses of those members that answer in time."""
+        founded = self.control.view().map.founded
         statuses = {}
         for member in members:
             with suppress(TierclusterError, ValueError, zmq.ZMQError):
-                answer = _request(member.address, Kind.STATUS, StatusQuery(), keys)
+                answer = _request(
+                    member.address, Kind.STATUS, StatusQuery(), keys, (member.id, founded)
+                )
                 statuses[member.id] = decode_status(answer)
         self.control.inbox.tell(StatusesHeard(statuses))
 
@@ -509,9 +514,11 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
     return "", TierMap()
 
 
-def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
+def _request(
+    address: str, kind: Kind, fields: Fields, keys: CurveKeys | None, to: Recipient = ANY_MEMBER
+) -> Result | None:
     """Send one request to the node at this address, and return its answer; None if none comes."""
-    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields)
+    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields, to=to)
     context = new_context()
     until = monotonic() + HELLO_S
     is_sent = False

@@ -242,6 +242,15 @@ def request_of(fields: list[Any], kind: int = Kind.GET, body: bytes = b"") -> li
     return [cbor2.dumps([PROTOCOL, kind, 1, 2, 3, b"c" * 8, False, fields]), body]
 
 
+def test_a_request_to_a_peer_names_it_unless_it_asks_who_is_there() -> None:
+    def recipient_of(kind: Kind, fields: wire.Fields) -> wire.Recipient:
+        request = Request.to_peer(("n2", "p#1"), kind, 1, 2, fields, b"")
+        return decode_request(encode_request(request)).to
+
+    assert recipient_of(Kind.PEER_SLOWNESS, wire.SlownessQuery()) == ("n2", "p#1")
+    assert recipient_of(Kind.PEER_CLUSTER, wire.ClusterInfo("h:1", "", 0, "", 1)) == wire.ANY_MEMBER
+
+
 def test_the_helper_makes_good_requests() -> None:
     assert decode_request(request_of([[b"\0k"], False])).fields == Get((b"\0k",), False)
 
@@ -283,6 +292,7 @@ def test_fields_of_another_shape_are_refused(fields: Any) -> None:
         [PROTOCOL, 1, 1, 2, 3, b"short", False, [[b"\0k"], False]],
         [PROTOCOL, 1, 1, 2, 3, b"c" * 8, 0, [[b"\0k"], False]],
         [PROTOCOL, 1, 1, 2, 3, b"c" * 8, False],
+        [PROTOCOL, 1, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False], "n1"],
         [PROTOCOL, int(Kind.MAP_PUSH), 1, 2, 3, b"c" * 8, False, [0, b""]],
     ],
 )

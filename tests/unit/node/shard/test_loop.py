@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
 from tests.harness.direct_node import APPLICATION
 from tiercluster.cluster.protocol.messages import (
+    ANY_MEMBER,
     CLIENT_ID_BYTES,
     Fields,
     Get,
     Kind,
     Probe,
+    Recipient,
     Request,
     Status,
 )
 from tiercluster.node.access.backpressure import RECEIPT_BYTES, UnreadAnswers
+from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardOrder, StopServing
 from tiercluster.node.shard.backlog import BULK_KEYS, TURN_S
 from tiercluster.node.shard.events import (
@@ -30,6 +34,7 @@ from tiercluster.node.shard.events import (
     TurnEnded,
 )
 from tiercluster.node.shard.loop import CHORES_S, REPLY_TURN, REQUEST_TURN, UNREAD_POLL_S, ShardLoop
+from tiercluster.tiermap import MapState, TierMap
 
 BULK = Get((b"k",) * (BULK_KEYS + 1))
 
@@ -48,7 +53,7 @@ class World:
         self.requests: deque[Request] = deque()
         self.chores = 0
         self.clogged = False
-        self.core = Mock(due=math.inf, has_work=False)
+        self.core = Mock(due=math.inf, has_work=False, view=MapView("n1", "t"))
         self.unread = UnreadAnswers({}, Mock())
         self.loop = ShardLoop(
             self.core, self._step, self, self.unread, lambda: self.now, lambda: 0.0
@@ -101,6 +106,27 @@ def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
     world.requests += [request()] * 2 * REQUEST_TURN
     replies, requests = [PeerReplied] * 2 * REPLY_TURN, [Requested] * REQUEST_TURN
     assert world.turn(busy_peers=2) == [TurnBegan, StopServing, *replies, *requests, TurnEnded]
+
+
+@pytest.mark.parametrize(
+    ("founded", "to", "is_handled"),
+    [
+        ("ours", ("n1", "ours"), True),
+        ("ours", ANY_MEMBER, True),
+        ("", ("n1", "ours"), True),  # the node has no map yet
+        ("ours", ("n2", "ours"), False),
+        ("", ("n2", "ours"), False),
+        ("ours", ("n1", "another cluster"), False),
+    ],
+)
+def test_a_request_for_another_node_is_refused_before_the_core_sees_it(
+    world: World, founded: str, to: Recipient, is_handled: bool
+) -> None:
+    world.core.view.advance(MapState(TierMap(founded=founded)), world.now)
+    world.requests.append(replace(request(), to=to))
+    assert world.turn() == [Requested if is_handled else Intercepted]
+    refusals = [event.status for event in world.events if isinstance(event, Intercepted)]
+    assert refusals == ([] if is_handled else [Status.MISDIRECTED])
 
 
 def test_when_time_is_spent_each_source_still_gets_one_message(world: World) -> None:

@@ -14,7 +14,7 @@ import zmq
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
-from tiercluster.cluster.protocol.codec import encode_reply
+from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Ping, Refusal, Reply, Status, StatusQuery
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.node.access.security import KeyPair, NodeKeys
@@ -31,26 +31,25 @@ def context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
     context.destroy(0)
 
 
-@pytest.mark.parametrize("who", ["n2", "n3"])
-def test_a_reply_counts_only_if_it_is_from_the_node_that_was_asked(
-    context: zmq.Context[zmq.Socket[bytes]], who: str
+@pytest.mark.parametrize("status", [Status.SHED, Status.MISDIRECTED])
+def test_a_request_names_its_member_and_the_refusal_of_another_node_is_no_answer(
+    context: zmq.Context[zmq.Socket[bytes]], status: Status
 ) -> None:
-    """A lease that n3 grants, say, must not count as granted by n2."""
     (port,) = free_ports(1)
     node = context.socket(zmq.ROUTER)
-    node.routing_id = who.encode()
     node.bind(f"tcp://127.0.0.1:{port}")
     poller, bad, replies = Poller(), list[str](), Mock()
     links = PeerLinks(context, poller, "n1", None, replies, lambda: bad.append("bad"))
-    links.use_map(TierMap(members=(Member("n2", f"127.0.0.1:{port}"),)))
+    links.use_map(TierMap(founded="p#1", members=(Member("n2", f"127.0.0.1:{port}"),)))
     wait_until(lambda: links.send("n2", Kind.STATUS, 1, 1, StatusQuery()), "connected")
-    sender, *_ = node.recv_multipart()
-    reply = Reply(Kind.STATUS, 1, 1, 0, Status.SHED, Refusal("busy"))
+    sender, *frames = node.recv_multipart()
+    assert decode_request(frames).to == ("n2", "p#1")
+    reply = Reply(Kind.STATUS, 1, 1, 0, status, Refusal("busy"))
     node.send_multipart([sender, *encode_reply(reply)])
     socket, _for_pings = links.receivers
     assert socket.poll(60_000)
     links.receivers[socket]()
-    assert replies.call_args_list == ([call("n2", reply)] if who == "n2" else [])
+    assert replies.call_args_list == ([call("n2", reply)] if status is Status.SHED else [])
     assert not bad
     links.close()
     poller.close()
