@@ -41,7 +41,7 @@ groups:
           what_to_do: docs/guides/cluster/troubleshooting.md#a-node-does-not-answer
 
       - alert: TierclusterNotServing
-        expr: max by (subject) (tiercluster_finding{kind=~"not_serving|no_tier|syncing"})
+        expr: max by (subject) (tiercluster_finding{kind=~"not_serving|no_tier|syncing|handoff_stuck"})
         for: 5m
         labels:
           severity: critical

@@ -79,6 +79,8 @@ UNSTABLE = frozenset(
         FindingKind.SILENT,
         FindingKind.OTHER_VERSION,
         FindingKind.NOT_SERVING,
+        FindingKind.HANDOFF,
+        FindingKind.HANDOFF_STUCK,
         FindingKind.SYNCING,
         FindingKind.LACKS_COPIES,
         FindingKind.OUT_OF_SYNC,

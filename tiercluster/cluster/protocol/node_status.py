@@ -20,6 +20,7 @@ from .messages import Report
 
 CANNOT_VOTE = "cannot vote yet"  # begins the note of a node that is to get a vote
 AWAITS_DISK = "waiting for its disk"  # begins the reason of a node whose store does not open
+HANDOFF_STUCK_S = 10.0  # a healthy lease handoff ends well before this, even on a busy host
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,8 @@ class NodeStatus:
     serving: bool = False
     serving_reason: str = ""
     is_in_minority: bool = False  # it has no lease, because too few grantors answer
+    # For how long it has been refusing keys that it has gained; None if it serves all of its keys.
+    handoff_s: float | None = None
     # The members that are too distant for this node's lease, with round trips in ms.
     too_far: Mapping[str, int] = field(default_factory=dict)
     tiers: tuple[Annotated[TierReport, by_name(TierReport)], ...] = ()

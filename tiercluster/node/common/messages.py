@@ -251,12 +251,14 @@ class ServingChanged:
     Attributes:
         is_in_minority: The shard may not serve, because too few of the nodes that grant its lease
             answer.
+        handoff_s: For how long a lease handoff has been under way; None if there is none.
     """
 
     serving: bool
     reason: str
     map_version: int
     is_in_minority: bool = False
+    handoff_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -200,6 +200,7 @@ class Coordinator:
             counters=(*sorted(self.counters.items()), *self._quorum.counters()),
             events=self._state.events,
             is_in_minority=self._serving.is_in_minority,
+            handoff_s=self._serving.handoff_s,
             settings=self._settings,
         )
 

@@ -27,6 +27,7 @@ class NodeView:
     counters: tuple[tuple[str, int], ...] = ()  # of the control worker
     events: tuple[Event, ...] = ()  # the last committed changes, oldest first
     is_in_minority: bool = False
+    handoff_s: float | None = None
     settings: NodeSettings = field(default_factory=NodeSettings)
 
     def beside(
@@ -40,7 +41,9 @@ class NodeView:
         """
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
-        serving = ServingChanged(serves, reason, self.map.version, self.is_in_minority)
+        serving = ServingChanged(
+            serves, reason, self.map.version, self.is_in_minority, self.handoff_s
+        )
         own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
         return View(self.map, {**others, self.node: own}, unasked)
 

@@ -32,7 +32,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK
+from tiercluster.cluster.protocol.node_status import AWAITS_DISK, HANDOFF_STUCK_S
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -534,12 +534,21 @@ class ShardCore:
             case LeaseState.MINORITY:
                 return False, "it is in a minority"
             case LeaseState.HELD:
-                is_complete = self._ownership.is_handoff_complete
-                return True, "lease held" if is_complete else "lease held, in handoff"
+                handoff_s = self._ownership.handoff_s(now)
+                if handoff_s is None:
+                    return True, "lease held"
+                if handoff_s < HANDOFF_STUCK_S:
+                    return True, "lease held, in handoff"
+                return True, "lease held, but its handoff is stuck"
 
     def _serving_report(self, now: float) -> ServingChanged:
         is_in_minority = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
-        return ServingChanged(*self.serving_state(now), self.view.version, is_in_minority)
+        return ServingChanged(
+            *self.serving_state(now),
+            map_version=self.view.version,
+            is_in_minority=is_in_minority,
+            handoff_s=self._ownership.handoff_s(now),
+        )
 
     def status(self, now: float) -> Result:
         """Return the answer to a STATUS request."""

@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.last_copies import costly_values
 from tiercluster.cluster.protocol.node_status import (
     AWAITS_DISK,
     CANNOT_VOTE,
+    HANDOFF_STUCK_S,
     NodeStatus,
     TierReport,
 )
@@ -70,6 +71,7 @@ class FindingKind(StrEnum):
     NODE_DOWN = auto()
     SILENT = auto()
     DISK_STUCK = auto()
+    HANDOFF_STUCK = auto()
     NO_VOTE = auto()
     TIER_DOWN = auto()
     TIER_FAILING = auto()
@@ -77,6 +79,7 @@ class FindingKind(StrEnum):
     TOO_FAR = auto()
     NOT_JOINED = auto()
     NOT_SERVING = auto()
+    HANDOFF = auto()
     NO_TIER = auto()
     SYNCING = auto()
     OTHER_VERSION = auto()
@@ -138,6 +141,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}"),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}"),
     FindingKind.DISK_STUCK: Rule(Level.FAILURE, "disk of {}"),
+    FindingKind.HANDOFF_STUCK: Rule(Level.FAILURE, "node {}"),
     FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}"),
     FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}"),
     FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}"),
@@ -145,6 +149,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", is_awaited=False),
     FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}"),
     FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}"),
+    FindingKind.HANDOFF: Rule(Level.WARNING, "node {}"),
     FindingKind.NO_TIER: Rule(Level.WARNING, "node {}"),
     FindingKind.SYNCING: Rule(Level.WARNING, "node {}"),
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
@@ -930,6 +935,25 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
         yield Finding(
             FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
         )
+    elif status.handoff_s is not None:
+        yield _of_handoff(node, status.handoff_s)
+
+
+def _of_handoff(node: str, handoff_s: float) -> Finding:
+    """Build the finding of a node that refuses the keys which it is taking over."""
+    if handoff_s < HANDOFF_STUCK_S:
+        text = f"{node} is taking over keys, and is not serving them yet"
+        return Finding(FindingKind.HANDOFF, node, text, _HOLD_ON)
+
+    text = (
+        f"{node} is stuck taking over keys, so calls for them fail: the voters have not confirmed "
+        "that the previous owner has stopped"
+    )
+    advice = (
+        "check that all members can reach the voters and have the same map version; if so, "
+        "restart the voters one at a time, and report a bug"
+    )
+    return Finding(FindingKind.HANDOFF_STUCK, node, text, advice)
 
 
 def _cut_off(tier_map: TierMap, node: str, status: NodeStatus) -> str:

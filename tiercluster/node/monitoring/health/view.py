@@ -188,6 +188,7 @@ def node_status(
         serving=serving.serving,
         serving_reason=serving.reason,
         is_in_minority=serving.is_in_minority,
+        handoff_s=serving.handoff_s,
         tiers=_tiers(stats, consensus.latched) if stats else (),
         counters=dict(stats.counters) if stats else {},
         allows_faults=settings.allow_faults,

@@ -84,6 +84,7 @@ class SlotOwnership:
         self._confirmed: dict[str, tuple[str, int]] = {}  # by grantor: incarnation, map version
         self._ahead: dict[str, tuple[str, int]] = {}  # confirmed maps that are newer than ours
         self._required = 0  # the map version that the grantors must confirm; 0: no handoff
+        self._handoff_began = 0.0
         self._awaited = 0  # the same for `agreed_at`, even if this node gains no slot
         self.agreed_at = math.inf
         self._grantors: tuple[str, ...] = ()
@@ -95,6 +96,10 @@ class SlotOwnership:
     def is_handoff_complete(self) -> bool:
         """Whether none of this node's slots still waits for its previous owner to stop."""
         return self._required == 0
+
+    def handoff_s(self, now: float) -> float | None:
+        """Return for how long the current lease handoff has lasted; None if there is none."""
+        return None if self.is_handoff_complete else now - self._handoff_began
 
     @property
     def ring_version(self) -> int:
@@ -137,6 +142,8 @@ class SlotOwnership:
         if me.incarnation != self.incarnation or not serves:
             self.incarnation = me.incarnation
             self._drop_all()
+        if self.is_handoff_complete:
+            self._handoff_began = now  # if this map begins one
         if serves:
             self._assign(new)
         # Also for a node that only backfills: the confirmations may all have come before the map.

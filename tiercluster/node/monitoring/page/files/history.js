@@ -7,6 +7,7 @@ const WORDS = {
   tier_down: "down",
   tier_failing: "failing",
   disk_stuck: "waiting for a stuck disk",
+  handoff_stuck: "stuck taking over keys",
   cut_off: "cut off",
   not_serving: "not serving",
   no_tier: "not serving",
