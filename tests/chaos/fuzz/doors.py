@@ -158,7 +158,16 @@ class Doors:
         client, retry = rng.choice((b"12345678", bytes(8))), rng.random() < 0.1
         return encode_request(
             Request(
-                kind, self._rid, self._version, deadline, client, retry, fields, body, prior, began
+                kind,
+                self._rid,
+                self._version,
+                deadline,
+                client,
+                retry,
+                fields,
+                body,
+                prior=prior,
+                began_ms=began,
             )
         )
 

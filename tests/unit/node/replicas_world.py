@@ -129,8 +129,8 @@ class World(CoreWorld):
             retry or bool(prior),
             fields,
             body,
-            prior,
-            round(began * 1000),
+            prior=prior,
+            began_ms=round(began * 1000),
         )
         self.step(Requested(b"me", request))
         return lambda: self.replies.get((b"me", rid))

@@ -165,8 +165,9 @@ def requests(draw: st.DrawFn) -> Request:
         bool(prior) or draw(st.booleans()),
         fields,
         body,
-        prior,
-        prior and draw(COUNTS),
+        to=draw(st.just(wire.ANY_MEMBER) | st.tuples(st.text(), st.text())),
+        prior=prior,
+        began_ms=prior and draw(COUNTS),
     )
 
 

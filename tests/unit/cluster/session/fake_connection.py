@@ -70,6 +70,7 @@ class FakeConnection:
         return False
 
     close_direct = Link.close_direct
+    expect = Link.expect
     note_write = Link.note_write
 
     def measure(self, seconds: float) -> None:

@@ -101,6 +101,25 @@ def get_all() -> GetOp:
     return GetOp(KEYS)
 
 
+@pytest.mark.parametrize("keys", [KEYS, KEYS[:1]], ids=["many", "one"])
+def test_a_request_names_its_member_and_is_repeated_if_another_refuses(keys: list[bytes]) -> None:
+    world, operation = World(), GetOp(keys)
+
+    def refuse(request: Request) -> list[list[bytes]]:
+        reply = Reply(request.kind, request.rid, 5, 0, Status.MISDIRECTED, Refusal("not here"))
+        return [encode_reply(reply)]
+
+    for link in world.links.values():
+        link.node, link.answers = "another", refuse
+    attempt = world.fast(operation)
+    for link in world.links.values():
+        link.answers = answer
+    world.finish(attempt, 10.02)
+
+    assert (attempt.error, operation.datas) == (None, keys)
+    assert all(request.to == (node, "") for node, request in world.sent())
+
+
 def test_all_owners_are_asked_before_an_answer_is_awaited() -> None:
     world, operation = World(), get_all()
     assert world.fast(operation) is None
