@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.missing import Missing
-from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, size_of
+from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, Picked, size_of
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
@@ -70,10 +70,6 @@ def address_of(id: int) -> int:
 
 def id_at(address: int) -> int:
     return -address // MAX_ENTRIES
-
-
-def is_manifest_at(address: int) -> bool:
-    return bool(id_at(address) & MANIFEST_BIT)
 
 
 @dataclass(slots=True)
@@ -322,6 +318,15 @@ class LedgerTable:
             id = slot << ROW_BITS | number
             if with_copied or not self.is_copied(id):
                 yield word, address_of(id), expires
+
+    def manifests_and(self, namespace: range, slot: int, words: range) -> Iterator[Picked]:
+        """Search a range of a slot's key hashes for manifests, and for the rows of a namespace."""
+        for picked in self.index.pick(slot, words, MANIFEST_BIT, namespace):
+            rows = (
+                (word, address_of(slot << ROW_BITS | number), expires)
+                for word, number, expires in picked.entries
+            )
+            yield Picked(picked.first_word, picked.searched, rows)
 
     def is_copied(self, id: int) -> bool:
         """Return whether the persistent entry with this row id is also cached in the hot tier."""

@@ -32,16 +32,15 @@ from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.packed_index import Picked
 from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT
 
-from .ledger_table import is_manifest_at
-
 PAGE_ROWS = 64  # that are read in one round
 PAGE_BYTES = 256 * 2**10  # of those rows
-PAGE_CHECKS = 4096  # rows of the index that are looked at in one round
+PAGE_CHECKS = 4096  # rows of the index that are searched in one round, rounded up to a leaf
 MANIFEST_KEPT_S = CLAIM_S  # a running function may use it as its claim
 
 _CATALOG = namespaced_key(CATALOG, b"")
@@ -110,32 +109,39 @@ class Orphans(Job):
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
         ledger = self._store.ledger_index
-        in_catalog = self._store.hashes.words_of(_CATALOG)
         page: list[NeedsFetch] = []
         size_bytes = 0
-        for checks, (slot, word, address, expires) in enumerate(self._rows()):
-            if len(page) >= PAGE_ROWS or size_bytes >= PAGE_BYTES or checks >= PAGE_CHECKS:
-                self._position = slot, word
+        checks = 0
+        for slot, picked in self._candidates():
+            if checks >= PAGE_CHECKS:
+                self._position = slot, picked.first_word
                 return page
-            if expires > now and (word in in_catalog or is_manifest_at(address)):
-                page.append(NeedsFetch(slot, address))
-                size_bytes += ledger.locate(address)[2]
+            checks += picked.searched
+
+            for word, address, expires in picked.entries:
+                if len(page) >= PAGE_ROWS or size_bytes >= PAGE_BYTES:
+                    self._position = slot, word
+                    return page
+                if expires > now:
+                    page.append(NeedsFetch(slot, address))
+                    size_bytes += ledger.locate(address)[2]
         self._position = 0, 0
         return page
 
-    def _rows(self) -> Iterator[tuple[int, int, int, float]]:
-        """Yield the persistent entries of this node's own slots, from where the search stopped.
+    def _candidates(self) -> Iterator[tuple[int, Picked]]:
+        """Yield the manifests and records of this node's own slots, from where the search stopped.
 
-        Each item has the slot, the key hash, the address and the expiry.
+        Each item has a slot, and the rows from one leaf of its index.
         """
         ledger = self._store.ledger_index
         owned = self._store.owned
+        in_catalog = self._store.hashes.words_of(_CATALOG)
         first_slot, first_word = self._position
         for slot in range(first_slot, SLOTS):
             if owned[slot] and slot in ledger.index.leaves:
                 words = ALL_WORDS[first_word:] if slot == first_slot else ALL_WORDS
-                for row in ledger.rows(slot, words, with_copied=True):
-                    yield slot, *row
+                for picked in ledger.manifests_and(in_catalog, slot, words):
+                    yield slot, picked
 
     def _read(self, page: list[NeedsFetch], now: float) -> None:
         fetched: Fetched = {}

@@ -20,7 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.node.common.blocks import MAX_ENTRIES
 from tiercluster.node.store.tiers.entry import UNCHECKED
@@ -76,6 +76,20 @@ class Leaf:
         for column in fields(self):
             if isinstance(items := getattr(self, column.name), array):
                 setattr(self, column.name, items[:])
+
+
+class Picked(NamedTuple):
+    """The index entries that a search has picked from one leaf.
+
+    Attributes:
+        first_word: The key hash of the first index entry that was searched.
+        searched: How many index entries were searched.
+        entries: The key hash, address and expiry of each that was picked.
+    """
+
+    first_word: int
+    searched: int
+    entries: Iterator[tuple[int, int, float]]
 
 
 class PackedIndex:
@@ -222,6 +236,23 @@ class PackedIndex:
             for at in range(start, stop):
                 address = self.address(leaf.locations[at])
                 yield leaf.words[at], address, leaf.expiries[at] + self.shift_s
+
+    def pick(self, slot: int, words: range, address_bit: int, namespace: range) -> Iterator[Picked]:
+        """Search a range of key hashes, a leaf at a time. The index must not change meanwhile.
+
+        An index entry is picked if its address has ``address_bit`` set, or its key hash is in
+        ``namespace``. Passing over the others costs far less than with `entries`.
+        """
+        for leaf, start, stop in self._spans(slot, words):
+            locations = enumerate(leaf.locations[start:stop], start)
+            positions = {at for at, location in locations if location & address_bit}
+            first = bisect_left(leaf.words, namespace.start, start, stop)
+            positions.update(range(first, bisect_left(leaf.words, namespace.stop, first, stop)))
+            yield Picked(leaf.words[start], stop - start, self._entries_at(leaf, sorted(positions)))
+
+    def _entries_at(self, leaf: Leaf, positions: list[int]) -> Iterator[tuple[int, int, float]]:
+        for at in positions:
+            yield leaf.words[at], self.address(leaf.locations[at]), leaf.expiries[at] + self.shift_s
 
     def unexpired(
         self, leaf: Leaf, ranges: Sequence[range], now: float

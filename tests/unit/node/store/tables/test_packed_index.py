@@ -126,3 +126,23 @@ def test_a_node_at_rest_leaves_its_index_alone() -> None:
     with patch.object(PackedIndex, "prune") as prune:
         world.tick(0.25, times=12)
     prune.assert_not_called()
+
+
+@given(st.sets(st.integers(0, 200)), st.integers(0, 200))
+def test_a_search_picks_the_entries_with_a_bit_and_those_of_a_namespace(
+    numbers: set[int], skipped: int
+) -> None:
+    newest, hashes = Numbers(), KeyHashes()
+    newest.last = 1000
+    index = PackedIndex(newest, hashes)
+    with patch.object(packed_index, "MAX_LEAF_ENTRIES", 8):
+        for number in numbers:
+            index.put(namespaced_key(b"n%d" % (number % 3), b"%d" % number), 0, number, NEVER)
+    rest = list(index.entries(0, ALL_WORDS))[skipped % (len(numbers) + 1) :]
+    words = ALL_WORDS[rest[0][0] :] if rest else range(0)
+    namespace = hashes.words_of(namespaced_key(b"n1", b""))
+
+    found = [(one.searched, list(one.entries)) for one in index.pick(0, words, 4, namespace)]
+    assert sum(searched for searched, _ in found) == len(rest)
+    picked = [entry for _, entries in found for entry in entries]
+    assert picked == [entry for entry in rest if entry[1] & 4 or entry[1] % 3 == 1]
