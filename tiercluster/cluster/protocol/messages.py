@@ -43,6 +43,7 @@ MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
 MAX_OFFERED_ROWS = 256  # persistent entries in one message between nodes
 MAX_SCAN_PAGE = 1000
 CLIENT_ID_BYTES = 8
+NO_CLIENT = bytes(CLIENT_ID_BYTES)  # the client id in a member's request
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago than this cannot use `Request.prior`
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
@@ -1412,7 +1413,6 @@ REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind
 # --- Whole messages -------------------------------------------------------------------------------
 
 _PEER_CLUSTER = Kind.PEER_CLUSTER  # avoids a slow enum lookup, like OK
-_NO_CLIENT = bytes(CLIENT_ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -1508,7 +1508,7 @@ class Request:
         if kind is _PEER_CLUSTER:  # it asks who has this address now
             to = ANY_MEMBER
         # Keywords would slow down every replicated write.
-        return Request(kind, rid, map_version, 0, _NO_CLIENT, False, fields, body, to)  # noqa: FBT003
+        return Request(kind, rid, map_version, 0, NO_CLIENT, False, fields, body, to)  # noqa: FBT003
 
 
 @message

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import (
     KINDS,
+    NO_CLIENT,
     ClusterInfo,
     Confirmed,
     Fields,
@@ -271,7 +272,8 @@ class ShardCore:
         keys = keys_of(request) if is_data else ()
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
         if is_data:
-            self._beats.note_request(now)
+            if request.client != NO_CLIENT:  # the members' background work goes on while all idle
+                self._beats.note_request(now)
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
                 self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
                 origin.counted_at = now

@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 
 from tiercluster.cluster.protocol.messages import (
-    CLIENT_ID_BYTES,
     MISS,
     NO_BODY,
+    NO_CLIENT,
     REPEATABLE_WRITES,
     WRITES,
     Get,
@@ -69,7 +69,6 @@ from .status import MAX_CALL_S, StatusReports
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
-_NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
@@ -338,7 +337,7 @@ class Requests:
                 self.retries.remember_set(effect, epoch, now)
             case ToItself(kind, asked, request_id):
                 version = self._view.version
-                request = Request.plain(kind, request_id, _NOBODY, asked, version)
+                request = Request.plain(kind, request_id, NO_CLIENT, asked, version)
                 origin = Origin(_ITSELF, request_id, kind, keys=keys_of(request), under=version)
                 self.serve(origin, request, now)
                 self._engine.cold_queue.flush(now)  # this step has sent its reads already

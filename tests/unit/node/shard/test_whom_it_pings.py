@@ -10,8 +10,10 @@ import pytest
 from tests.unit.node.core_world import PROCESS_ID, CoreWorld
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
+    NO_CLIENT,
     Fields,
     Kind,
+    Peek,
     Ping,
     Pong,
     Reply,
@@ -71,6 +73,16 @@ def test_an_idle_member_sends_as_many_pings_in_a_cluster_of_any_size(non_voters:
     counts = Counter(node for node, _ in NonVoter(non_voters).run(4.0))
     assert all(20 <= counts.pop(node) <= 21 for node in VOTERS)
     assert list(counts.values()) == [1] * 4
+
+
+@pytest.mark.parametrize(("client", "is_quiet"), [(NO_CLIENT, True), (b"client-1", False)])
+def test_only_the_requests_of_clients_keep_up_the_pace(client: bytes, is_quiet: bool) -> None:
+    world = NonVoter(1)
+    pings = []
+    for rid in range(8):
+        world.step(Requested(b"c", Request.plain(Kind.PEEK, rid, client, Peek((b"\0k",)), 1)))
+        pings = [node for node, _ in world.run(1.0) if node == "v1"]
+    assert len(pings) == (5 if is_quiet else 10)
 
 
 def test_a_member_that_has_missed_its_turn_is_pinged_until_it_answers() -> None:

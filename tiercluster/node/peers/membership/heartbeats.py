@@ -62,7 +62,7 @@ MAX_ASKED = 16
 # The most missing members that one heartbeat contacts. If there are more, they take turns.
 MAX_CALLED = 16
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
-QUIET_S = 5.0  # without data requests; then the heartbeats slow down
+QUIET_S = 5.0  # without data requests of clients; then the heartbeats slow down
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 FAR_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
 LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
