@@ -14,6 +14,7 @@ from tests.simulation.worlds.caps import CAPS
 from tests.simulation.worlds.plan import (
     Plan,
     absences_plan,
+    addresses_plan,
     busy_plan,
     claims_plan,
     clocks_plan,
@@ -83,6 +84,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "stalls": (stalls_plan, "the disks under Raft logs hang"),
     "claims": (_persistent(claims_plan), "cached functions and their invalidation"),
     "clocks": (_persistent(clocks_plan), "wall clocks jump, machines reboot"),
+    "addresses": (addresses_plan, "nodes come back at each other's addresses"),
     "large": (large_plan, "values in parts"),
     "returns": (_varied(returns_plan), "nodes return with their disks"),
     "domains": (domains_plan, "whole hosts and zones fail"),

@@ -107,7 +107,9 @@ def connect(
 
 
 def _open(network: Network, host: Host, address: str, ticket: ChannelTicket) -> Thread[End]:
-    server: Any = network.servers[address]
+    server: Any = network.servers.get(address)
+    if server is None:
+        raise NotOpened("nothing listens at this address")
     ours = End(network, host)
     theirs = End(network, server)
     ours.other = theirs

@@ -85,7 +85,13 @@ class FakeDealer(FakeSocket):
         pass
 
     def disconnect(self, url: str) -> None:
-        """Do nothing: a simulated connection retries by itself, at a constant pace."""
+        """Close a connection that the client knows to be up.
+
+        Any other is left alone: a simulated connection retries by itself, at a constant pace.
+        """
+        if self._connection is not None and self._connection.is_up and not self.events:
+            self._connection.close()
+            self._connection = None
 
     def connect(self, url: str) -> None:
         if self._connection is not None:

@@ -174,6 +174,25 @@ class SimNode:
         self._loop.note(self.name, f"moves to {place}")
         self.settings = replace(self.settings, zone=zone, host=host)
 
+    def listen_at(self, address: str) -> None:
+        """Run the node's next process at this address, which no running process may have.
+
+        If the address is that of another node that is down, the two nodes swap their addresses.
+        """
+        servers = self._network.servers
+        old = self.settings.listen
+        other = servers.get(address)
+        del servers[old]
+        if isinstance(other, SimNode):
+            assert not other.is_up
+            other._use_address(old)
+        self._use_address(address)
+
+    def _use_address(self, address: str) -> None:
+        self._loop.note(self.name, f"gets the address {address}")
+        self.settings = replace(self.settings, listen=address)
+        self._network.servers[address] = self
+
     def crash(self) -> None:
         """Kill the process: memory and connections are lost, and the disk gets no marker."""
         if not self.is_up:

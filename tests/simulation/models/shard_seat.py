@@ -14,7 +14,7 @@ from tiercluster.cluster.protocol.codec import (
     encode_reply,
     encode_request,
 )
-from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
+from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Request, Status
 from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -40,7 +40,6 @@ PEER_TIMEOUT_S = 2.0  # UNACKNOWLEDGED_MS of node/workers/peer_links.py
 PING_TIMEOUT_S = 1.0  # its HEARTBEAT_TIMEOUT_MS
 TURN_S = 0.001  # of the processor, for a slice of background work
 RING_S = 0.003  # of the processor, for a map by which keys have other owners
-_NOBODY = bytes(CLIENT_ID_BYTES)
 
 
 class ShardSeat:
@@ -72,6 +71,7 @@ class ShardSeat:
         self._turn_due = self._is_over = self._is_in_mid_turn = False
         self._busy_until = 0.0
         self._ring_version = 0
+        self._founded = ""
         never: Any = None  # a world's network takes any answer at once
         unread = UnreadAnswers({}, never)
         self.loop = ShardLoop(core, self._step, self, unread, node.clock, node.wall)
@@ -120,7 +120,11 @@ class ShardSeat:
 
     def _receive_reply(self) -> bool:
         node, message = self._replies.popleft()
-        self.loop.reply_received(node, message if type(message) is Reply else decode_reply(message))
+        reply = message if type(message) is Reply else decode_reply(message)
+        if reply.status is Status.MISDIRECTED:  # `PeerLinks` drops these
+            self._world_loop.note(self._node.name, f"reaches another node in place of {node}")
+        else:
+            self.loop.reply_received(node, reply)
         self._checkers.node_changed(self._node)
         return bool(self._replies)
 
@@ -199,13 +203,14 @@ class ShardSeat:
         link = self._links.get(node)
         if link is None:
             return False
-        request = Request(kind, rid, version, 0, _NOBODY, retry=False, fields=fields, body=body)
+        request = Request.to_peer((node, self._founded), kind, rid, version, fields, body)
         self._checkers.peer_asked(self._node, node, request)
         if kind is Kind.PEER_PING and link.has_room:
             link = self._ping_links.get(node, link)
         return link.send(encode_request(request) if self._uses_wire else request)
 
     def link_peers(self, tier_map: TierMap) -> None:
+        self._founded = tier_map.founded
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
         quick = {*tier_map.grantors, *list(wanted)[:MANY]}
         self._link(self._links, wanted, PEER_TIMEOUT_S)

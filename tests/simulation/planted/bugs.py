@@ -37,6 +37,7 @@ from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import machine
 
 from .absences import ABSENCE_BUGS
+from .addresses import ADDRESS_BUGS
 from .checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
 from .clocks import CLOCK_BUGS
 from .copies import COPY_BUGS
@@ -180,6 +181,7 @@ BUGS: dict[str, Bug] = (
     | STOP_BUGS
     | SINGLE_SERVER_BUGS
     | CLOCK_BUGS
+    | ADDRESS_BUGS
     | VOTER_BUGS
     | STALL_BUGS
     | GRANTOR_BUGS

@@ -174,6 +174,7 @@ class Plan:
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
     has_clock_steps: bool = False  # wall clocks jump by hours (`clock_steps`)
     has_reboots: bool = False  # also, machines reboot between two processes
+    reassigns_addresses: bool = False  # a node may start at any free address (`addresses`)
     loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
@@ -716,6 +717,27 @@ def clocks_plan(plan: Plan) -> Plan:
         case _:
             plan = replace(rough_plan(seed), faults=(*ALL_STOP, ("kill_all", 4)), rough_s=5.0)
     return replace(plan, has_clock_steps=True, has_reboots=seed % 8 >= 4)
+
+
+def addresses_plan(plan: Plan) -> Plan:
+    """Plan a world whose nodes come back at other addresses, often at each other's.
+
+    By turns: all nodes crash, with persistent values; several nodes are down at once, among all
+    other faults; the cluster is stopped by the book; large values meet crashes.
+    """
+    seed = plan.seed
+    often_down = (("kill_all", 20), ("crash", 20), ("two", 10))
+    match seed % 4:
+        case 0:
+            plan = replace(crashes_plan(plan), nodes=3, voters=0, late=0, places=())
+            plan = replace(plan, channels=plan.channels[:1] * plan.nodes)
+        case 1:
+            plan = replace(rough_plan(seed), faults=(*ALL_STOP, *often_down), rough_s=5.0)
+        case 2:
+            plan = stops_plan(plan)
+        case _:
+            plan = replace(large_plan(plan_of(8 * seed + 2)), seed=seed, faults=often_down)
+    return replace(plan, reassigns_addresses=True)
 
 
 def full_plan(plan: Plan) -> Plan:

@@ -44,6 +44,7 @@ from tiercluster.operations.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
 from .absences import Absences
+from .addresses import Addresses
 from .callers import in_virtual_time
 from .caps import small_caps
 from .claimers import Claimers
@@ -205,6 +206,8 @@ class World:
             claimers = self._claimers()
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
+            if self.plan.reassigns_addresses:
+                Addresses(self.plan, self.network, self.nodes)
             quotas = Quotas(self, operators) if self.plan.limited else None
             server = SingleServer(self) if self.plan.outage else None
             nemesis.start()
