@@ -49,9 +49,9 @@ from .messages import (
     WireError,
 )
 
-_RECIPIENT_AT = 8  # in a request's header array
-_REQUEST_LENGTHS = _RECIPIENT_AT + 2, _RECIPIENT_AT
-_REPLY_LENGTHS = (7,)
+# The valid lengths of a header.
+_OF_REQUEST = 10, 8  # with a recipient, and without
+_OF_REPLY = (7,)
 _DEPTH = 3  # header, fields, list
 _MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
 _SMALL_HEADER_BYTES = 2**17  # such a header decodes in milliseconds, whatever it holds
@@ -79,9 +79,8 @@ def encode_request(r: Request) -> list[bytes]:
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:
-    header = _header(frames, _REQUEST_LENGTHS)
-    _, number, rid, version, deadline, client, retry, plain = header[:_RECIPIENT_AT]
-    to = header[_RECIPIENT_AT:]  # only ever compared, so items of other types match no node
+    _, number, rid, version, deadline, client, retry, plain, *named = _header(frames, _OF_REQUEST)
+    to: Any = tuple(named)  # only ever compared, so items of other types match no node
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("invalid client id")
     kind, unpack = _REQUESTS.get(number) or _unknown_kind(number)
@@ -123,7 +122,7 @@ def encode_reply(r: Reply) -> list[bytes]:
 
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
-    _, number, rid, version, clock, status_number, plain = _header(frames, _REPLY_LENGTHS)
+    _, number, rid, version, clock, status_number, plain = _header(frames, _OF_REPLY)
     kind, unpack_result = _REPLIES.get(number) or _unknown_kind(number)
     if type(status_number) is not int or status_number not in _STATUSES:
         raise WireError(f"unknown status {status_number!r:.20}")
@@ -176,7 +175,7 @@ def _invalid(header: Any, lengths: tuple[int, ...]) -> WireError:
     if type(header) is not tuple or not header or type(header[0]) is not int or header[0] < 1:
         return WireError("not a header of this protocol")
     if header[0] != PROTOCOL:
-        if lengths == _REQUEST_LENGTHS:
+        if lengths == _OF_REQUEST:
             return OtherProtocol("the client", header[0], "this node")
         return OtherProtocol("the node", header[0], "this client")
     if len(header) not in lengths:

@@ -376,11 +376,19 @@ class Session:
     ) -> list[bytes]:
         kind, build, _ = WIRE_FORMS[type(operation)]
         asked, body = build(operation, subset)
-        kind = kind or kind_of(operation)
-        to = node, self.feed.founded
         # Every request passes here, and keyword arguments would slow it down.
         return encode_request(
-            Request(kind, rid, self.feed.version, stamp, self.client, False, asked, body, to)  # noqa: FBT003
+            Request(
+                kind or kind_of(operation),
+                rid,
+                self.feed.version,
+                stamp,
+                self.client,
+                False,  # noqa: FBT003
+                asked,
+                body,
+                (node, self.feed.founded),
+            )
         )
 
     def _await_reply(
