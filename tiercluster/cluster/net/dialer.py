@@ -99,13 +99,22 @@ class Dialer:
         """Set the addresses to try whenever there is no connection."""
         self._addresses = deque(dict.fromkeys(addresses))
 
-    def reconnect(self) -> None:
-        """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
+    def reconnect(self, preferred: str | None = None) -> None:
+        """Reconnect, because the wrong node answers: it may have taken our peer's old address.
+
+        If several addresses connect at once, the first wins. So they take turns at being first,
+        unless the caller knows which of them is the most likely, and passes it as ``preferred``.
+        """
         now = monotonic()
-        if self._socket is not None and now >= self._reconnect_at:
-            self._reconnect_at = now + REDIAL_S
-            self._addresses.rotate()  # if several addresses connect at once, the first wins
-            self.renew(self._open, self._keys)
+        if self._socket is None or now < self._reconnect_at:
+            return
+        self._reconnect_at = now + REDIAL_S
+
+        self._addresses.rotate()
+        if preferred is not None and preferred in self._addresses:
+            self._addresses.remove(preferred)
+            self._addresses.appendleft(preferred)
+        self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Send a message. False if no connection accepts it now; it is then dropped."""

@@ -46,6 +46,7 @@ MAX_CONNECTIONS = 256
 ZAP_VERSION = b"1.0"
 ZAP_OK = b"200"
 ZAP_DENIED = b"400"
+ADVERTISED_S = 10.0  # for so long after its hello, a peer is expected at the address in that hello
 
 
 class ZmqWire:
@@ -68,6 +69,7 @@ class ZmqWire:
         self._peers = dict(settings.peers)
         self._other_addresses: tuple[tuple[str, str], ...] = ()  # more addresses of peers
         self._advertised: dict[str, str] = {}  # the address in each peer's last hello
+        self._advertised_at: dict[str, float] = {}
         self._learner = ("", "")
         self._keys = settings.keys
         self._by_key = _by_key(settings.keys)
@@ -98,10 +100,14 @@ class ZmqWire:
 
     def reconnect(self, peer: str) -> None:
         """Resolve a peer's address again, because its messages have reached another node."""
-        self._dialers[peer].reconnect()
+        # If two peers that hear each other both went through their addresses in turn, they might
+        # never be right at the same time.
+        is_current = monotonic() < self._advertised_at.get(peer, -math.inf) + ADVERTISED_S
+        self._dialers[peer].reconnect(preferred=self._advertised[peer] if is_current else None)
 
     def on_advertised(self, peer: str, address: str) -> None:
         """Add the address that a peer has announced to those at which it is dialled."""
+        self._advertised_at[peer] = monotonic()
         if self._advertised.get(peer) != address:
             self._advertised[peer] = address
             self._dial(peer)

@@ -70,6 +70,7 @@ class _Peer:
     session: int = 0  # the newest that we know of; 0 if none
     is_up: bool = False
     heard_at: float = 0.0
+    greeted_at: float = -math.inf  # its last hello, even one that did not echo our session
     dialled_at: float = math.inf  # while the link is down: since when, or the last new attempt
     is_mismatch_logged: bool = False  # a mismatch was logged since its last new session
 
@@ -199,6 +200,7 @@ class Links(Transport):  # type: ignore[misc]
                 "it has a different set of voters; give all nodes the same --peer, or add --join",
             )
             return
+        peer.greeted_at = self._clock()
         if hello.session < peer.session:
             self._send_hello(peer)  # so that a peer whose clock was set back learns of it
             return
@@ -291,12 +293,17 @@ class Links(Transport):  # type: ignore[misc]
             self._onNodeDisconnected(peer.node)
 
     def _send_hello(self, peer: _Peer) -> None:
+        # The echo tells the peer that we hear it, so it must end when we no longer do:
+        # 1. The peer's connection moves to a node that has taken our old address.
+        # 2. Our hellos still reach the peer. If they echoed its session, it would think that the
+        #    link is up, and never dial us again.
+        is_heard = peer.is_up or self._clock() - peer.greeted_at <= self._link_timeout_s
         status = self.status()
         hello = PeerHello(
             cluster=self._cluster,
             sender=self._id,
             session=self._session,
-            echo=peer.session,
+            echo=peer.session if is_heard else 0,
             term=status.term,
             last_index=status.last_index,
             applied=status.applied,

@@ -264,3 +264,19 @@ def test_a_member_that_counts_other_voters_gets_no_link(b: End) -> None:
     b.links.tick()
     talk(a, b)
     assert (a.log, b.log) == ([], [])
+
+
+def test_a_peer_that_no_longer_hears_us_is_dialled_again(a: End, b: End) -> None:
+    """The messages of a go astray after the handshake, while those of b still arrive."""
+    a.links.tick()
+    talk(a, b)
+    assert a.links.linked == ("b",)
+
+    for step in range(1, 30):
+        a.now = b.now = step * 0.25
+        a.links.tick()
+        b.links.tick()
+        sent, b.sent = b.sent, []
+        for data in sent:
+            a.links.receive("b", data)
+    assert "b is elsewhere" in a.log
