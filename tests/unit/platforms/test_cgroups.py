@@ -1,0 +1,75 @@
+"""Reading a container's memory limit, from imitations of /proc and /sys."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tiercluster.platforms.cgroups import MemoryLimit, read_memory_limit
+
+V1_UNLIMITED = 9223372036854771712
+
+
+def write(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def add_v1_group(root: Path, group: str, *, limit: int, processes: int, tmpfs: int = 0) -> None:
+    folder = root / "sys/fs/cgroup/memory" / group
+    write(folder / "memory.limit_in_bytes", f"{limit}\n")
+    counters = f"rss 1\ntotal_cache 400\ntotal_rss {processes}\ntotal_shmem {tmpfs}\n"
+    write(folder / "memory.stat", counters)
+
+
+def add_v2_group(
+    root: Path, group: str, *, limit: int | str, processes: int, tmpfs: int = 0
+) -> None:
+    folder = root / "sys/fs/cgroup" / group
+    write(folder / "memory.max", f"{limit}\n")
+    write(folder / "memory.stat", f"anon {processes}\nfile 400\nshmem {tmpfs}\nanon_thp 7\n")
+
+
+def test_v1_counts_processes_and_tmpfs_but_not_the_page_cache(tmp_path: Path) -> None:
+    write(tmp_path / "proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/pod\n0::/\n")
+    add_v1_group(tmp_path, "", limit=V1_UNLIMITED, processes=5000)
+    add_v1_group(tmp_path, "other", limit=10, processes=0)
+    add_v1_group(tmp_path, "pod", limit=1000, processes=300, tmpfs=50)
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=350, free_bytes=650)
+
+
+def test_v2_counts_processes_and_tmpfs_but_not_the_page_cache(tmp_path: Path) -> None:
+    write(tmp_path / "proc/self/cgroup", "0::/\n")
+    add_v2_group(tmp_path, "", limit=1000, processes=300, tmpfs=50)
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=350, free_bytes=650)
+
+
+def test_a_container_that_sees_only_its_own_group_finds_its_limit(tmp_path: Path) -> None:
+    write(tmp_path / "proc/self/cgroup", "4:memory:/docker/0123abcd\n")
+    add_v1_group(tmp_path, "", limit=1000, processes=300)
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=300, free_bytes=700)
+
+
+@pytest.mark.parametrize("own_limit", ["max", 1000, 2000])
+def test_the_limit_of_a_group_further_up_applies(tmp_path: Path, own_limit: int | str) -> None:
+    write(tmp_path / "proc/self/cgroup", "0::/pod/app\n")
+    add_v2_group(tmp_path, "pod", limit=1000, processes=600)
+    add_v2_group(tmp_path, "pod/app", limit=own_limit, processes=100)
+    assert read_memory_limit(tmp_path) == MemoryLimit(1000, used_bytes=600, free_bytes=400)
+
+
+def test_neighbors_in_a_larger_group_reduce_what_is_free(tmp_path: Path) -> None:
+    write(tmp_path / "proc/self/cgroup", "0::/pod/app\n")
+    add_v2_group(tmp_path, "pod", limit=1000, processes=950)
+    add_v2_group(tmp_path, "pod/app", limit=500, processes=100)
+    assert read_memory_limit(tmp_path) == MemoryLimit(500, used_bytes=100, free_bytes=50)
+
+
+def test_there_is_no_limit_without_cgroups_or_in_unlimited_groups(tmp_path: Path) -> None:
+    assert read_memory_limit(tmp_path) is None
+
+    write(tmp_path / "proc/self/cgroup", "4:memory:/app\n0::/app\n")
+    add_v1_group(tmp_path, "app", limit=V1_UNLIMITED, processes=100)
+    add_v2_group(tmp_path, "app", limit="max", processes=100)
+    assert read_memory_limit(tmp_path) is None

@@ -1,0 +1,121 @@
+"""The memory limit of this process's container, from its Linux control group (cgroup v1 or v2).
+
+The kernel kills a process when its group, or any group above that, runs out of memory. Limits
+apply to all processes of a group together. Swap is ignored, as most containers have none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+# Version 1 reports "no limit" as a number just below 2**63, which depends on the page size.
+_UNLIMITED_BYTES: Final = 2**62
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryLimit:
+    """How much memory this process and the others in its container may use, and do use.
+
+    Attributes:
+        limit_bytes: The lowest limit of this process's group and the groups above it.
+        used_bytes: What the group with that limit uses and the kernel cannot reclaim: the memory
+            of its processes, and their files on a tmpfs. The page cache is not included.
+        free_bytes: How much more can be used before any limit is reached. This is less than the
+            difference of the other two if neighbors have nearly filled a group further up.
+    """
+
+    limit_bytes: int
+    used_bytes: int
+    free_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Version:
+    """Where a version of cgroups reports a group's memory."""
+
+    mount_point: str
+    limit_file: str
+    unreclaimable_counters: tuple[str, ...]  # in memory.stat; they include the groups below
+
+
+_V1: Final = _Version(
+    mount_point="sys/fs/cgroup/memory",
+    limit_file="memory.limit_in_bytes",
+    unreclaimable_counters=("total_rss", "total_shmem"),
+)
+_V2: Final = _Version(
+    mount_point="sys/fs/cgroup",
+    limit_file="memory.max",
+    unreclaimable_counters=("anon", "shmem"),
+)
+
+
+def read_memory_limit(root: Path = Path("/")) -> MemoryLimit | None:
+    """Return this process's memory limit and the current use, or None if it has no limit.
+
+    This reads a few small files, which takes a fraction of a millisecond. It never raises.
+
+    Args:
+        root: The directory that contains ``proc`` and ``sys``.
+    """
+    groups = (_read_group(folder, version) for folder, version in _own_groups(root))
+    limits = [limit for limit in groups if limit is not None]
+    if not limits:
+        return None
+
+    lowest = min(limits, key=lambda limit: (limit.limit_bytes, limit.free_bytes))
+    return MemoryLimit(
+        limit_bytes=lowest.limit_bytes,
+        used_bytes=lowest.used_bytes,
+        free_bytes=min(limit.free_bytes for limit in limits),
+    )
+
+
+def _own_groups(root: Path) -> Iterator[tuple[Path, _Version]]:
+    """Yield the folders of this process's memory group and of the groups above it.
+
+    Some may not exist: a container often has its own group mounted in place of the topmost one.
+    """
+    for line in _read_text(root / "proc/self/cgroup").splitlines():
+        controllers, _, group = line.partition(":")[2].partition(":")
+        if not controllers:
+            version = _V2
+        elif "memory" in controllers.split(","):
+            version = _V1
+        else:
+            continue
+
+        own_group = Path(group.lstrip("/"))
+        for level in (own_group, *own_group.parents):
+            yield root / version.mount_point / level, version
+
+
+def _read_group(folder: Path, version: _Version) -> MemoryLimit | None:
+    """Return the limit and the use of one group, or None if it has no limit of its own."""
+    limit_text = _read_text(folder / version.limit_file).strip()
+    if not limit_text.isdecimal() or int(limit_text) >= _UNLIMITED_BYTES:
+        return None
+    limit_bytes = int(limit_text)
+
+    used_bytes = 0
+    for line in _read_text(folder / "memory.stat").splitlines():
+        counter, _, amount = line.partition(" ")
+        if counter in version.unreclaimable_counters and amount.isdecimal():
+            used_bytes += int(amount)
+
+    return MemoryLimit(
+        limit_bytes=limit_bytes,
+        used_bytes=used_bytes,
+        free_bytes=max(limit_bytes - used_bytes, 0),
+    )
+
+
+def _read_text(file: Path) -> str:
+    """Return a file's text, which is empty if the file cannot be read."""
+    try:
+        return file.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
