@@ -29,6 +29,7 @@ x-image: &image
 x-node: &node
   <<: *image
   init: true
+  mem_limit: 512m  # for the default tiers; at least 235 MiB + 1.15 x (hot + warm)
   restart: on-failure  # not `always`, which would undo `tiercluster stop`
   read_only: true
   tmpfs: ["/tmp"]

@@ -35,6 +35,7 @@ services:
     tmpfs: ["/tmp"]
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
+    mem_limit: 1g  # raise it with the tiers: 235 MiB + 1.15 x (hot + warm), at least
     stop_grace_period: 15m  # until it has saved its memory, or handed its values to later nodes
     depends_on:
       keygen:

@@ -94,6 +94,7 @@ EACH_FAULT_ONCE = (
     "chaos/test_demo_disk.py",
     "chaos/test_hostile.py::test_noise_on_every_port",
     "chaos/test_linearizable.py::test_the_history_is_linearizable_with_one_fault_at_a_time",
+    "chaos/test_memory_limit.py",
     "chaos/test_outages.py::test_an_outage_costs_a_job_one_timeout[frozen]",
     "chaos/test_quorum_lost.py",
     "chaos/test_raft_disk.py",

@@ -6,10 +6,12 @@ import select
 import time
 from collections import Counter
 from collections.abc import Callable
+from unittest.mock import Mock
 
 from tiercluster.cluster.net.direct import Direct, Offer, connect_direct
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Role, Status, Welcome
+from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.access.check import Credential
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.workers.direct_port import DirectPort
@@ -51,7 +53,8 @@ class Node:
     def __init__(self, keys: NodeKeys | None, limit: int = 10) -> None:
         self.counters: Counter[str] = Counter()
         self.poller = Poller()
-        self.port = DirectPort(self.poller, self._serve, limit, self.counters, keys)
+        answers = UnreadAnswers({}, Mock())
+        self.port = DirectPort(self.poller, self._serve, limit, self.counters, answers, keys)
         self.number = self.port.listen("127.0.0.1:1", 0)
         self.roles: list[Role] = []
         self.now = NOW

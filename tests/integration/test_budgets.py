@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.node.access.backpressure import MAX_UNREAD_REQUEST_BYTES
+from tiercluster.node.memory_budget import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.operations.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 

@@ -16,10 +16,12 @@ from tiercluster.tiermap import (
     check_node_id,
 )
 
+from .memory_budget import AMPLE, MemoryBudget
+
 MiB = 2**20
 COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
 COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
-NOT_CONFIGURABLE = {"is_derived": True}  # `start --shards` fills it in
+NOT_CONFIGURABLE = {"is_derived": True}  # `start` fills it in
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +158,7 @@ class NodeSettings:
     shard_of: str = field(default="", metadata=NOT_CONFIGURABLE)
     # The machine's weight and disk space, as a multiple of this node's.
     shares: int = field(default=1, metadata=NOT_CONFIGURABLE)
+    memory: MemoryBudget = field(default=AMPLE, metadata=NOT_CONFIGURABLE)
 
     @property
     def key_name(self) -> str:

@@ -28,7 +28,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.store.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
+from tiercluster.node.memory_budget import MAX_DISK_QUEUE_BYTES
+from tiercluster.node.store.entries.tiering import LENT_WHILE_OUT_BYTES
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
@@ -254,7 +255,7 @@ class ShardAgainstHistories(KeyHistories):
         entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
         assert len(entries) == store.directory.count
-        lent = MAX_LENT_BYTES if self.world.shard.tiering.was_full else 0
+        lent = MAX_DISK_QUEUE_BYTES if self.world.shard.tiering.was_full else 0
         if COLD not in store.tier_health.writable and store.count(COLD):
             lent = max(lent, LENT_WHILE_OUT_BYTES)
         assert packed.warm.size_bytes <= packed.warm.capacity + lent

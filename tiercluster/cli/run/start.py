@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,14 @@ from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, credentials_flag, replicas_flag
 from tiercluster.common.addresses import port_problem
+from tiercluster.node.memory_budget import MemoryBudget, plan_budget
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
+from tiercluster.platforms.cgroups import read_memory_limit
 
 from . import disk_size, preflight
 from .config import Effective, load_or_stop, with_disk_size
+from .layout import count_of
 from .machine import open_machine, supervise
 
 # Parameters whose name differs from that of their setting.
@@ -176,6 +180,7 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     settings = effective.settings
     for problem in preflight.problems(settings):
         raise problem.stop()
+    settings = replace(settings, memory=_memory_budget(settings))
     machine = open_machine(settings)
     _check_ports(settings)
     with suppress(OSError):  # the node reports what is wrong with its directory
@@ -189,6 +194,17 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     except StartError as error:
         raise Stop(preflight.code_of(error), str(error)) from error
     ctx.exit(code)
+
+
+def _memory_budget(settings: NodeSettings) -> MemoryBudget:
+    """Return what the memory limit of this process leaves for the buffers of each shard."""
+    limit = read_memory_limit()
+    return plan_budget(
+        limit.limit_bytes if limit else None,
+        hot_bytes=settings.hot.capacity_bytes,
+        warm_bytes=settings.warm.capacity_bytes,
+        shards=count_of(settings),
+    )
 
 
 def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:

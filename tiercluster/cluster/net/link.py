@@ -101,7 +101,9 @@ class Link:
         is_up: ZeroMQ's handshake has succeeded. The link `is_ready` once the member has answered.
         failed_at: When the last attempt to connect failed; 0 after a success.
         refusal: Why the member cannot be used, judging by its answers.
-        quick_bytes: A write smaller than this is expected to arrive within QUICK_S.
+        quick_bytes: A write smaller than this is expected to arrive within QUICK_S, and needs no
+            reservation if it is the only one.
+        unreserved_bytes: The large writes that may be under way without a reservation.
     """
 
     __slots__ = (
@@ -138,6 +140,7 @@ class Link:
         "round_trip",
         "silent_since",
         "socket",
+        "unreserved_bytes",
         "window",
     )
 
@@ -151,6 +154,7 @@ class Link:
         self.window = Window()
         self.path = NEAR
         self.quick_bytes: float = LARGE_BYTES
+        self.unreserved_bytes: float = math.inf
         self._keys = keys
         self._server_key = 0  # index of the server key that we expect
         self._keys_in_doubt = False
@@ -348,9 +352,15 @@ class Link:
         The arguments are the size and the duration of a large write that was just answered.
         """
         if seconds < QUICK_S:
-            self.quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
+            quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
+            self.quick_bytes = min(quick_bytes, self.unreserved_bytes)
         else:
             self.quick_bytes = LARGE_BYTES
+
+    def limit_writes(self, unreserved_bytes: int | None) -> None:
+        """Adopt the limit from the member's greeting; see `Welcome.unreserved_bytes`."""
+        self.unreserved_bytes = math.inf if unreserved_bytes is None else unreserved_bytes
+        self.quick_bytes = min(self.quick_bytes, self.unreserved_bytes)
 
     def _connect_if_resolved(self, now: float) -> None:
         """Connect once the name resolves; record a failure if it does not."""

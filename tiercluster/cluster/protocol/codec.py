@@ -91,11 +91,22 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         fields.check(len(body))
         return Request(kind, rid, version, deadline, client, retry, fields, body)
     is_retry, prior, began_ms, slow = _history(retry)
-    if slow and slow.body_of and (body or kind is not Kind.STORE):
-        raise WireError("only a store without a body can take that of another")
-    fields.check(slow.body_bytes if slow and slow.body_of else len(body))
+    fields.check(_body_bytes(kind, slow, body) if slow else len(body))
     head = kind, rid, version, deadline, client, is_retry
     return Request(*head, fields, body, prior, began_ms, slow)
+
+
+def _body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
+    """Return the size of the body that a request's fields describe, even if it is left out."""
+    if slow.body_of:
+        if body or kind is not Kind.STORE:
+            raise WireError("only a store without a body can take that of another")
+        return slow.body_bytes
+    if slow.asked_bytes:
+        if body or slow.asked_bytes > MAX_BODY_BYTES:
+            raise WireError("a request can only ask for room for a body that it could bring")
+        return slow.asked_bytes
+    return len(body)
 
 
 def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
@@ -108,8 +119,8 @@ def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
         match retry:
             case prior, began_ms if prior:
                 return True, prior, began_ms, None
-            case is_retry, prior, began_ms, kept_ms, body_of, body_bytes:
-                return bool(is_retry or prior), prior, began_ms, Slow(kept_ms, body_of, body_bytes)
+            case is_retry, prior, began_ms, *slow if len(slow) == len(Slow._fields):
+                return bool(is_retry or prior), prior, began_ms, Slow(*slow)
     raise WireError("invalid retry field")
 
 

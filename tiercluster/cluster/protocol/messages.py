@@ -109,6 +109,7 @@ class Status(IntEnum):
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
     WAITING = 14  # no answer yet, but a sign of life: the request waits for a disk or a new map
+    PROCEED = 15  # not applied: the room that the request has asked for is reserved (see `Slow`)
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
@@ -536,12 +537,15 @@ class Welcome(Result):
         map: A snapshot of the tier map (`tiermap.encoding`).
         direct_port: Accepts the same messages over plain TCP (`framing`); 0 if there is none. With
             encryption, the body may hold a `framing.Ticket` instead.
+        unreserved_bytes: A client that would have more than this in large writes under way must
+            first ask for room (see `Slow`). None if the node has ample memory.
     """
 
     node: str
     incarnation: str
     map: bytes
     direct_port: Unsigned = 0
+    unreserved_bytes: Unsigned | None = None
 
 
 @message
@@ -1431,17 +1435,24 @@ UNBOUND = Sender()
 
 
 class Slow(NamedTuple):
-    """Extra header fields of a write over a slow link, whose call may outlast the request.
+    """Extra header fields of a write that may take long, for a slow link or for lack of memory.
 
     Attributes:
         kept_ms: How long after the request's deadline the node must still recognize a retry.
         body_of: The id of a refused STORE whose body the node has kept and is to reuse; 0 for none.
         body_bytes: The size of that body.
+        asked_bytes: The request only asks for room for its body, which has this size and is left
+            out. The answer is PROCEED, or SHED if the client is to ask again.
+        waited_ms: For how long the call that asks for room has been waiting.
+        room_of: The id of the request that has reserved room for this one; 0 for none.
     """
 
     kept_ms: int = 0
     body_of: int = 0
     body_bytes: int = 0
+    asked_bytes: int = 0
+    waited_ms: int = 0
+    room_of: int = 0
 
 
 @message

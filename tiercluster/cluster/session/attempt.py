@@ -7,6 +7,7 @@ Each subset of the operation's keys (one owner's) is a `Subcall`, and goes throu
        |                +-- STALE_MAP: not applied; is planned again
        |                +-- RETRY, FENCED: not applied; waits for the node, is planned again
        |                +-- SHED: not applied; waits a moment, is planned again (a retry)
+       |                +-- PROCEED, or SHED, to a request for room: is sent whole, or asks again
        |                +-- the node is DOWN in a newer map: planned again, as a new request (but
        |                    never applied twice by a node that restarted with its data)
        +----------------+-- silence, or the connection was lost: the same request again (same id,
@@ -406,6 +407,9 @@ class Attempt:
         if status is Status.WAITING:
             self._note_waiting(subcall, now)
             return
+        if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
+            self._note_room(subcall, now, is_reserved=status is Status.PROCEED)
+            return
         node = subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
         # A late repetition proves a refusal only while the node would still remember the write.
@@ -444,6 +448,8 @@ class Attempt:
                 subcall.doubt_node()
                 self._name_prior(subcall)
                 self._replan(subcall, text, now + self._backoff(subcall))
+            case Status.PROCEED:
+                self.fail(ProtocolError(f"{node} has reserved room that was not asked for"))
             case Status.BAD_REQUEST:
                 self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
             case Status.REFUSED:
@@ -458,6 +464,19 @@ class Attempt:
                 self.fail(Unauthorized(text or f"{node} does not allow this"))
             case _:
                 assert_never(status)
+
+    def _note_room(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
+        """Plan the write for which a node has reserved room, or else plan to ask again.
+
+        Neither is a retry. The node is working through its queue, so the timeout starts anew.
+        """
+        why = f"{subcall.node} is busy with other writes, and has no memory for more"
+        self._note_waiting(subcall, now)
+        subcall.note_room(is_reserved=is_reserved)
+        if is_reserved:
+            self._replan(subcall, "", now)
+        else:
+            self._replan(subcall, why, now + BACKOFF_S)
 
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
         left: KeyIndices = ()
@@ -581,6 +600,7 @@ class Sent(NamedTuple):
         stamp: The request's deadline, in ms on the node's clock.
         kept_ms: How long after that deadline the node must still recognize a retry.
         large_bytes: The size of a large body, even if the node had that body already; else 0.
+        is_asking: The request only asks for room for its body.
     """
 
     node: str
@@ -589,6 +609,7 @@ class Sent(NamedTuple):
     stamp: int
     kept_ms: int = 0
     large_bytes: int = 0
+    is_asking: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -606,6 +627,7 @@ class Subcall:
     stamp: int = 0
     kept_ms: int = 0
     large_bytes: int = 0
+    is_asking: bool = False
     sent_at: float = 0.0
     repeats: int = 0  # how often the request was resent with the same id
     hopped: bool = False  # the request was sent on more than one connection
@@ -623,6 +645,9 @@ class Subcall:
     # All requests so far.
     # The node and id of a refused request whose large body that node has kept.
     body_at: tuple[str | None, int] = None, 0
+    # The node and id of the request for which that node has reserved room.
+    room_at: tuple[str, int] | None = None
+    has_asked: bool = False  # the last answer was to a request for room, so the next is no retry
     restarts: int = 0  # how often a request was repeated, or its large body sent again
     tries: int = 0
     shed: int = 0  # the number of SHED answers
@@ -642,6 +667,8 @@ class Subcall:
         other.restarts = self.restarts
         if subset == self.subset:
             other.body_at = self.body_at
+            other.room_at = self.room_at
+            other.has_asked = self.has_asked
             other.large_bytes = self.large_bytes
         other.tries = self.tries
         other.shed = self.shed
@@ -665,10 +692,19 @@ class Subcall:
             self.began = at
         self.repeats = self.repeats + 1 if is_repeated else 0
         self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
-        if is_repeated or (self.large_bytes and self.body_at[0] != sent.node):
+        is_body_resent = self.large_bytes and self.body_at[0] != sent.node and not self.has_asked
+        if not sent.is_asking and (is_repeated or is_body_resent):
             self.restarts += 1
-        self.node, self.rid, self.link_epoch, self.stamp, self.kept_ms, self.large_bytes = sent
+        self.node = sent.node
+        self.rid = sent.rid
+        self.link_epoch = sent.link_epoch
+        self.stamp = sent.stamp
+        self.kept_ms = sent.kept_ms
+        self.large_bytes = sent.large_bytes
+        self.is_asking = sent.is_asking
         self.body_at = None, 0
+        self.room_at = None
+        self.has_asked = False
         self.sent_at = at
         self.tries += 1
         self.repeat_at = repeat_at
@@ -677,7 +713,7 @@ class Subcall:
         self.horizon = horizon
 
     def note_status(self, status: Status, text: str) -> None:
-        if self.large_bytes and text != NO_BODY:
+        if self.large_bytes and not self.is_asking and text != NO_BODY:
             self.body_at = self.node, self.rid
         if status is not Status.DEADLINE:  # the last of many retries is often late
             self.fenced_by = self.node if status is Status.FENCED else None
@@ -687,6 +723,13 @@ class Subcall:
             self.polls = True
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)
+
+    def note_room(self, *, is_reserved: bool) -> None:
+        """Record the answer to a request for room, which does not count as a try."""
+        assert self.node is not None
+        self.room_at = (self.node, self.rid) if is_reserved else None
+        self.has_asked = True
+        self.tries -= 1 + self.repeats
 
     def note_deferred(self) -> None:
         """Keep the node's request to wait as the explanation of a timeout."""

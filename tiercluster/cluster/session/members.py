@@ -252,6 +252,7 @@ class Members:
         before = self.feed.router
         if isinstance(reply.fields, Welcome):
             link.offer = offer_in(reply.fields, reply.body, has_keys=self._keys is not None)
+            link.limit_writes(reply.fields.unreserved_bytes)
             self._apply_welcome(link, reply.fields)
         elif isinstance(reply.fields, MapUpdate) and before is None:
             if reply.fields.base == 0:

@@ -690,7 +690,8 @@ class Session:
         return self._small_windows
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        if subcall.tries == 1:  # a retry may have been sent without its body
+        # A retry may have been sent without its body.
+        if subcall.tries == 1 and not subcall.is_asking:
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
         self.members.has_changed = True  # there is room in the window
 
@@ -830,7 +831,9 @@ class Session:
         else:
             members.last_rid += 1
             sent = _new_request(attempt, subcall, link, members.last_rid, size_bytes)
-        frames = self._frames(operation, subcall, link, sent)
+            if self._needs_room(operation, subcall, link):
+                sent = sent._replace(is_asking=True)
+        frames = self._frames(attempt, subcall, link, sent, now)
         if link.send_request(frames) is None:
             return False
         attempt.note_sent(subcall, sent, now)
@@ -841,12 +844,32 @@ class Session:
             members.renew_by(now + HURRIED_RENEW_S)
         return True
 
+    def _needs_room(self, operation: Operation, subcall: Subcall, link: Link) -> bool:
+        """Return whether the node must reserve memory before a new request may bring its body."""
+        if link.unreserved_bytes == math.inf:
+            return False
+        if subcall.body_at[0] == link.node or _reserved_by(subcall, link.node):
+            return False
+        if operation.node is not None:  # a piece of a large value
+            return operation.total_size() > link.unreserved_bytes
+
+        size_bytes = _large_bytes(operation, subcall.subset)
+        under_way_bytes = max(self._large_writes()[link.node], size_bytes)
+        return size_bytes > 0 and under_way_bytes > link.unreserved_bytes
+
     def _enter_window(self, node: str, size_bytes: int) -> bool:
         """Count a large write against the limit on bytes in flight to a node; False if reached.
 
         Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
         behind further bodies.
         """
+        under_way = self._large_writes()
+        has_room = under_way[node] < WINDOW_BYTES
+        under_way[node] += size_bytes if has_room else 0
+        return has_room
+
+    def _large_writes(self) -> Counter[str | None]:
+        """Return the size of the large writes under way to each node, counted once a step."""
         if self._windows is None:
             self._windows = Counter()
             for attempt in self._attempts.values():
@@ -854,9 +877,7 @@ class Session:
                     continue
                 for subcall in attempt.subcalls:
                     self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
-        has_room = self._windows[node] < WINDOW_BYTES
-        self._windows[node] += size_bytes if has_room else 0
-        return has_room
+        return self._windows
 
     def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
         """Reserve room for a small write in a slow link's congestion window; False if full."""
@@ -868,8 +889,9 @@ class Session:
         return has_room
 
     def _frames(
-        self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
+        self, attempt: Attempt, subcall: Subcall, link: Link, sent: Sent, now: float
     ) -> list[bytes]:
+        operation = attempt.operation
         asked, body = build_request(operation, subcall.subset)
         if self._speeds.suspects:
             asked = self._without_files_if_slow(asked, link.node)
@@ -878,6 +900,11 @@ class Session:
         if kept_by == sent.node and not subcall.rid:
             slow = Slow(sent.kept_ms, body_of, len(body))
             body = b""
+        elif sent.is_asking:
+            slow = Slow(asked_bytes=len(body), waited_ms=max(int((now - attempt.began) * 1000), 0))
+            body = b""
+        elif room_of := _reserved_by(subcall, sent.node):
+            slow = Slow(sent.kept_ms, room_of=room_of)
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
         head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
@@ -917,6 +944,14 @@ def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
 
+def _reserved_by(subcall: Subcall, node: str) -> int | None:
+    """Return the id of the request for which this node has reserved room, if it has."""
+    if subcall.room_at is None:
+        return None
+    reserved_at, rid = subcall.room_at
+    return rid if reserved_at == node else None
+
+
 def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_bytes: int) -> Sent:
     is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
     kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
@@ -941,7 +976,7 @@ def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int)
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
     stamp = subcall.stamp + later_ms
     kept_ms = subcall.kept_ms - later_ms
-    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
+    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes, subcall.is_asking)
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:

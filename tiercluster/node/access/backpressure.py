@@ -13,6 +13,7 @@ from typing import Generic, Protocol, TypeVar
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
 from .shares import may_take
 
@@ -23,7 +24,6 @@ SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
-MAX_HELD_BYTES = 256 * 2**20  # of requests and unsent answers, of all clients together
 FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
 
 # A stranger has connected with TLS, and has not identified itself yet.
@@ -107,6 +107,7 @@ class Connection:
         held_bytes: The memory taken by its requests.
         unsent: Bytes taken from the output that the socket has not accepted yet.
         counted_bytes: The connection's memory at the last count.
+        counted_answer_bytes: The unsent answers among that.
         progress_at: When the client connected or, once authenticated, last accepted output.
     """
 
@@ -117,6 +118,7 @@ class Connection:
     unsent: bytes | memoryview = b""
     held_bytes: int = 0
     counted_bytes: int = 0
+    counted_answer_bytes: int = 0
 
     @property
     def unsent_bytes(self) -> int:
@@ -144,9 +146,14 @@ class ConnectionLimits(Generic[C]):
 
     Args:
         drop: Called with a connection and a reason; must close the connection and call `remove`.
+        answers: Counts the port's unsent answers, together with those of the other port.
     """
 
-    def __init__(self, drop: Callable[[C, str], None]) -> None:
+    def __init__(
+        self, drop: Callable[[C, str], None], answers: UnreadAnswers, memory: MemoryBudget = AMPLE
+    ) -> None:
+        self._answers = answers
+        self._memory = memory
         self._drop = drop
         self._open: dict[C, None] = {}  # oldest first
         self._held_bytes = 0
@@ -163,24 +170,30 @@ class ConnectionLimits(Generic[C]):
     def remove(self, connection: C) -> None:
         del self._open[connection]
         connection.unsent = b""
-        self._recount(connection, 0)
+        self._recount(connection, request_bytes=0, answer_bytes=0)
 
-    def _recount(self, connection: C, held_bytes: int) -> int:
+    def _recount(self, connection: C, *, request_bytes: int, answer_bytes: int) -> int:
+        self._answers.add(connection.application, answer_bytes - connection.counted_answer_bytes)
+        connection.counted_answer_bytes = answer_bytes
+
+        held_bytes = request_bytes + answer_bytes
         self._held_bytes += held_bytes - connection.counted_bytes
         connection.counted_bytes = held_bytes
         return held_bytes
 
     def count_memory(self, connection: C) -> None:
-        """Update the connection's memory count, and enforce the port's MAX_HELD_BYTES.
+        """Update the connection's memory count, and enforce the port's limit.
 
         While the port is above the limit, the largest connections are dropped: first
         unauthenticated ones, then those of the application that holds most.
         """
-        held = self._recount(connection, connection.held_bytes + connection.unsent_bytes)
-        if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
+        held = self._recount(
+            connection, request_bytes=connection.held_bytes, answer_bytes=connection.unsent_bytes
+        )
+        if held <= FAIR_BYTES or self._held_bytes <= self._memory.direct_port_bytes:
             return
         for worst in self._worst_first():
-            if self._held_bytes <= MAX_HELD_BYTES or connection not in self._open:
+            if self._held_bytes <= self._memory.direct_port_bytes or connection not in self._open:
                 return
             if worst in self._open:
                 self._drop(worst, "memory")
@@ -208,7 +221,9 @@ class ConnectionLimits(Generic[C]):
             is_identified = connection.is_identified
             if is_identified and not connection.unsent_bytes:
                 connection.progress_at = now
-            elif now > connection.progress_at + SLOW_S:
+                continue
+            holds_up_reads = is_identified and self._answers.is_crowded(connection.application)
+            if now > connection.progress_at + (CROWDED_SLOW_S if holds_up_reads else SLOW_S):
                 self._drop(connection, "not_reading" if is_identified else "unknown")
 
 
@@ -261,12 +276,10 @@ class Strangers(Generic[C]):
 SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
 RECEIPT_BYTES = 2**19  # of answers between two receipts
 CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
-CROWDED_BYTES = 256 * 2**20  # of all answers; above its share, an application's reads wait
-CROWDED_SLOW_S = 2.0  # in place of SLOW_S then
-# Above it, large answers to reads that had already begun are dropped.
-MAX_UNREAD_ANSWER_BYTES = 2 * CROWDED_BYTES
+CROWDED_SLOW_S = 2.0  # in place of SLOW_S, while all reads of the client's application wait
+# At this multiple of the budget for answers, those to reads that had already begun are dropped.
+OVERFLOW_FACTOR = 2
 
-MAX_UNREAD_REQUEST_BYTES = 2**30  # of all connections; above it, the one with the most is closed
 COUNTED_AT_ONCE = 128  # connections
 FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
 HEARTBEAT_BYTES_PER_S = 1024  # at most; they never reach the shard
@@ -308,6 +321,8 @@ class UnreadAnswers:
     much as serving a request, so only one answer is tracked for every RECEIPT_BYTES sent. Once it
     has left, so have the connection's earlier answers.
 
+    The answers on the direct port count towards the same budget; see `add`.
+
     Args:
         identities: The ZeroMQ identity of each connection that has sent requests, by descriptor.
         hang_up: Closes a connection.
@@ -322,7 +337,9 @@ class UnreadAnswers:
         hang_up: HangUp,
         application_of: Callable[[bytes], int] = lambda _: TRUSTED,
         is_sending: Callable[[int], bool] = lambda _: False,
+        memory: MemoryBudget = AMPLE,
     ) -> None:
+        self._memory = memory
         self._is_sending = is_sending
         self._application_of = application_of
         self._held = Counter[int]()  # bytes, by application
@@ -332,16 +349,25 @@ class UnreadAnswers:
         self._uncounted: dict[bytes, int] = {}  # bytes since the last receipt
         self.size_bytes = 0
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the answers of all applications together exceed their budget."""
+        return self.size_bytes > self._memory.answer_bytes
+
+    def is_crowded(self, application: int) -> bool:
+        """Return whether an application has used up its share, so that its reads must wait."""
+        return not may_take(self._held, application, self._memory.answer_bytes, 0)
+
     def has_room_for(self, identity: bytes, size: int) -> bool:
-        return size < RECEIPT_BYTES or self._is_within(identity, MAX_UNREAD_ANSWER_BYTES)
+        if size < RECEIPT_BYTES:
+            return True
+        limit_bytes = OVERFLOW_FACTOR * self._memory.answer_bytes
+        return may_take(self._held, self._application_of(identity), limit_bytes, 0)
 
-    def _is_within(self, identity: bytes, limit: int) -> bool:
-        """Return whether this connection's application may have more answers queued for sending.
-
-        All applications share ``limit`` bytes, and each must leave some of that free for the
-        others.
-        """
-        return may_take(self._held, self._application_of(identity), limit, 0)
+    def add(self, application: int, size_bytes: int) -> None:
+        """Count more unsent answers of an application, or fewer if ``size_bytes`` is negative."""
+        self.size_bytes += size_bytes
+        self._held[application] += size_bytes
 
     def needs_receipt(self, identity: bytes, size: int) -> bool:
         return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
@@ -352,8 +378,7 @@ class UnreadAnswers:
             queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
             queue.receipts.append((receipt, size))
             queue.size_bytes += size
-            self.size_bytes += size
-            self._held[queue.application] += size
+            self.add(queue.application, size)
             return
         self._uncounted[identity] = size
         if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
@@ -367,25 +392,20 @@ class UnreadAnswers:
         `recount`.
         """
         queue = self._queues.get(identity)
-        return not self._is_within(identity, CROWDED_BYTES) or (
+        return self.is_crowded(self._application_of(identity)) or (
             queue is not None and queue.size_bytes > CLOGGED_BYTES
         )
 
     def recount(self, now: float) -> None:
         """Stop counting answers that ZeroMQ has sent, and disconnect clients that do not read."""
-        crowded = [
-            application
-            for application in self._held
-            if not may_take(self._held, application, CROWDED_BYTES, 0)
-        ]
+        crowded = [application for application in self._held if self.is_crowded(application)]
         for identity, queue in tuple(self._queues.items()):
             slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
             while queue.receipts and queue.receipts[0][0].done:
                 _, size = queue.receipts.popleft()
                 queue.size_bytes = queue.size_bytes - size
                 queue.progress_at = now
-                self.size_bytes -= size
-                self._held[queue.application] -= size
+                self.add(queue.application, -size)
             if not queue.receipts:
                 del self._queues[identity]
             elif now > queue.progress_at + slow_s:
@@ -438,7 +458,9 @@ class UnreadRequests:
         identities: Mapping[int, bytes],
         received: Callable[[int], int],
         hang_up: HangUp,
+        memory: MemoryBudget = AMPLE,
     ) -> None:
+        self._memory = memory
         self._open = open_
         self._identities = identities
         self._received = received
@@ -455,7 +477,8 @@ class UnreadRequests:
     def recount(self, now: float) -> list[bytes]:
         """Re-estimate the unread request bytes of the next few connections, and of growing ones.
 
-        Once all connections have been counted, MAX_UNREAD_REQUEST_BYTES is enforced.
+        Once all connections have been counted, the one with the most is closed if they exceed
+        their limit together.
 
         Returns:
             The identities of the connections whose unread bytes have grown.
@@ -469,7 +492,7 @@ class UnreadRequests:
         counted = queues.keys() & {*due, *self._growing[:COUNTED_AT_ONCE]}
         self._growing = [fd for fd in counted if self._count(fd, now)]
         unread_bytes = 0 if self._round else sum([queue.size_bytes for queue in queues.values()])
-        if unread_bytes > MAX_UNREAD_REQUEST_BYTES:
+        if unread_bytes > self._memory.unread_request_bytes:
             self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
         return [self._identities[fd] for fd in self._growing if fd in self._identities]
 

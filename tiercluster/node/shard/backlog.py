@@ -12,15 +12,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from tiercluster.cluster.protocol.messages import Kind, Request
+from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
 from .requests import DATA, WHOLE_NODE, keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS = 64  # a request with more is a bulk request
 BULK_BYTES = 2**18  # and so is one with a larger body
-# The limit on the memory of queued bulk requests. Beyond it, a new one is served at once.
-MAX_BYTES = 256 * 2**20
-MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES = 100  # memory overhead of a decoded key
 REQUEST_BYTES = 500  # memory overhead of a request
 _READS = frozenset({Kind.GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
@@ -45,7 +43,9 @@ class Backlog:
         clock: Callable[[], float],
         is_clogged: Callable[[bytes], bool],
         shed: Callable[[bytes, Request], None],
+        memory: MemoryBudget = AMPLE,
     ) -> None:
+        self._memory = memory
         self._serve = serve
         self._clock = clock
         self._is_clogged = is_clogged
@@ -63,7 +63,7 @@ class Backlog:
             return False
         name = (identity, request.client, request.rid)
         size = _size_of(request)
-        if name not in self.waiting and self._size_bytes + size <= MAX_BYTES:
+        if name not in self.waiting and self._size_bytes + size <= self._memory.backlog_bytes:
             self.waiting[name] = request
             self._size_bytes += size
         return name in self.waiting
@@ -77,7 +77,7 @@ class Backlog:
             return False
         name = (request.client, request.rid)
         size = _size_of(request)
-        if self._held_bytes + size > MAX_HELD_BYTES:
+        if self._held_bytes + size > self._memory.delayed_read_bytes:
             self._shed(identity, request)
         elif self.held.setdefault(identity, OrderedDict()).setdefault(name, request) is request:
             self._held_bytes += size

@@ -264,6 +264,15 @@ class ShardCore:
 
     # --- requests ---------------------------------------------------------------------------------
 
+    def is_deferred(self, identity: bytes, rid: int) -> bool:
+        """Return whether the answer to this request waits, such as for a disk or a replica."""
+        return (identity, rid) in self._replies.deferred
+
+    def pause_disk_reads(self, *, is_paused: bool) -> None:
+        """Stop or resume reading entries from the disk, for as long as answers have no room."""
+        self.engine.cold_queue.pause_reads(is_paused=is_paused)
+        self.has_work = True
+
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
         kind = request.kind
         deadline = request.deadline_ms / 1000

@@ -6,6 +6,7 @@
     4. the direct port                 for its own time slice
     5. the backlog                     for TURN_S
     6. the core's timers, and what it has gathered to send
+    7. the writes that wait for memory
 
 Replies come before requests because they end work, and requests begin more. Each step has a budget,
 so that no client holds up the pings by which this node keeps its serving lease. For the same
@@ -42,15 +43,18 @@ from tiercluster.node.access.check import (
 )
 from tiercluster.node.common.cold_messages import ColdAnswer
 from tiercluster.node.common.messages import ShardOrder
+from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
 from .backlog import TURN_S, Backlog
 from .core import ShardCore
 from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
+from .reservations import POLL_S, Reservations
 
 REQUEST_TURN = 64
 REPLY_TURN = 100
 CHORES_S = 0.1
 UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
+_NO_TEXT = Refusal("")
 _UNREAD = Refusal("too many reads are waiting for clients that are not reading their responses")
 
 # Reads one message from a socket, and gives it to the loop. False: no other is waiting there.
@@ -90,6 +94,7 @@ class ShardLoop:
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
         access: AccessCheck | None = None,
+        memory: MemoryBudget = AMPLE,
     ) -> None:
         self._access = access or AccessCheck()
         self._core = core
@@ -98,7 +103,11 @@ class ShardLoop:
         self._unread = unread
         self._clock = clock
         self._wall_clock = wall_clock
-        self._backlog = Backlog(self._serve_deferred, clock, shell.is_clogged, self._shed)
+        self._backlog = Backlog(self._serve_deferred, clock, shell.is_clogged, self._shed, memory)
+        self._reservations = Reservations(
+            memory.reserved_bytes, answer=self._answer_about_room, is_unanswered=self._is_unanswered
+        )
+        self._are_disk_reads_paused = False
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_behind = False  # the client port ran out of time in the last turn
         self._is_tick_pending = False  # the last turn was long, and the core's timers are due
@@ -116,7 +125,9 @@ class ShardLoop:
         if self._backlog.waiting:
             return 0.0
         pause_s = min(self._core.due, ports_due) - self._clock()
-        return min(pause_s, UNREAD_POLL_S) if self._backlog.held else pause_s
+        if self._backlog.held or self._are_disk_reads_paused:
+            return min(pause_s, UNREAD_POLL_S)
+        return min(pause_s, POLL_S) if self._reservations.waiting else pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
         """Run one iteration of the event loop: handle messages, replies, requests and timers.
@@ -135,8 +146,8 @@ class ShardLoop:
         # 3. So does every later turn, and the ping waits for all twenty.
         has_no_time = backlog.waiting or self._is_behind or self._is_tick_pending
         self._bulk_until = 0.0 if has_no_time else now + TURN_S
-        if self._unread.size_bytes:
-            self._unread.recount(now)
+        if self._unread.size_bytes or self._are_disk_reads_paused:
+            self._count_unread_answers(now)
         # The chores have their own timer: on a saturated shard the core's falls due in the middle
         # of a turn, and is set anew at its end.
         if has_messages or now >= core.due or now >= self._chores_at:
@@ -158,6 +169,18 @@ class ShardLoop:
         if core.has_work or now >= core.due:
             self._step(TurnEnded(has_messages or bool(peers), is_long), now)
         self._is_tick_pending = is_long and now >= core.due
+        if self._reservations.waiting:
+            self._reservations.tick(now)
+
+    def _count_unread_answers(self, now: float) -> None:
+        """Notice what clients have read, and pause the disk's reads while too much is left.
+
+        Delaying new reads is not enough: hundreds may be waiting for the disk already.
+        """
+        self._unread.recount(now)
+        if self._unread.is_full != self._are_disk_reads_paused:
+            self._are_disk_reads_paused = self._unread.is_full
+            self._core.pause_disk_reads(is_paused=self._are_disk_reads_paused)
 
     def _begin_turn(self, now: float) -> None:
         self._tell_time(now)
@@ -224,6 +247,11 @@ class ShardLoop:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)
+        if request.slow:
+            if request.slow.asked_bytes:
+                self._reservations.ask(identity, request, now)
+                return
+            self._reservations.note_write(identity, request)
         is_late = now >= self._bulk_until
         may_wait = is_late or self._unread.size_bytes or self._backlog.held
         if may_wait and has_room and self._defer(identity, request, is_late):
@@ -243,6 +271,15 @@ class ShardLoop:
 
     def _serve_deferred(self, identity: bytes, request: Request, now: float) -> None:
         self._step(Requested(identity, request), now)
+
+    def _answer_about_room(self, identity: bytes, rid: int, kind: Kind, status: Status) -> None:
+        if status is Status.SHED:
+            self._core.reports.count("writes_delayed_for_memory")
+        self._step(Intercepted(identity, rid, kind, status, _NO_TEXT), self._clock())
+
+    def _is_unanswered(self, identity: bytes, client: bytes, rid: int) -> bool:
+        is_queued = (identity, client, rid) in self._backlog.waiting
+        return is_queued or self._core.is_deferred(identity, rid)
 
     def _shed(self, identity: bytes, request: Request) -> None:
         self._core.reports.count_refused(Status.SHED)

@@ -12,8 +12,8 @@ from collections import OrderedDict
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Request
+from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
-MAX_BYTES = 64 * 2**20  # above it the oldest are dropped; a client has a quarter of it under way
 KEPT_S = 30.0
 
 
@@ -23,7 +23,8 @@ class RefusedBodies:
     Each credential has client ids of its own.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, memory: MemoryBudget = AMPLE) -> None:
+        self._max_bytes = memory.refused_body_bytes  # above it the oldest are dropped
         self._kept = OrderedDict[tuple[bytes, int], tuple[bytes, float]]()
         self.size_bytes = 0
 
@@ -43,6 +44,6 @@ class RefusedBodies:
     def expire(self, now: float) -> None:
         while self._kept:
             key, (_, until) = next(iter(self._kept.items()))
-            if now < until and self.size_bytes <= MAX_BYTES:
+            if now < until and self.size_bytes <= self._max_bytes:
                 return
             self.pop(*key)

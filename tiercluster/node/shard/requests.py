@@ -99,7 +99,7 @@ class Requests:
         self._replies = replies
         self._reports = reports
         self.retries = Retries(engine)
-        self._bodies = RefusedBodies()
+        self._bodies = RefusedBodies(engine.store.memory)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
 
     def expire(self, now: float) -> None:

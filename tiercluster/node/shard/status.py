@@ -39,6 +39,8 @@ class StatusReports:
             leader=None, quorum=False, voting=not settings.joins_through, note="starting"
         )
         self.counters: Counter[str] = Counter()
+        if shortage := settings.memory.shortage:
+            self.counters.update(shortage.counters())
         self.direct_port = 0  # 0: there is none
 
     def count(self, name: str) -> None:
@@ -64,7 +66,13 @@ class StatusReports:
 
     def _welcome(self) -> Welcome:
         incarnation = self._view.incarnation or self._process_id
-        return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
+        return Welcome(
+            node=self._settings.id,
+            incarnation=incarnation,
+            map=self._view.encoded,
+            direct_port=self.direct_port,
+            unreserved_bytes=self._settings.memory.unreserved_bytes,
+        )
 
     def report(
         self, stats: ShardStats, serving: ServingChanged, too_far: Mapping[str, int], now: float

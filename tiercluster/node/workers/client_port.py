@@ -87,10 +87,10 @@ class ClientPort:
         self.connections = Connections(router, client_places())
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
-            self._identities, self._drop, self._application_of, _is_sending
+            self._identities, self._drop, self._application_of, _is_sending, settings.memory
         )
         self._unread_requests = UnreadRequests(
-            self.connections, self._identities, _received_bytes, self._drop
+            self.connections, self._identities, _received_bytes, self._drop, settings.memory
         )
         self._is_discarding = False  # frames of a refused message are still to be read
         self._caller = b"", b""  # the identity and the key of the last request

@@ -40,15 +40,18 @@ from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.addresses import join, resolve
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import (
+    CLOGGED_BYTES,
     STRANGER_READ_BYTES,
     Connection,
     ConnectionLimits,
     Strangers,
     TimeSlice,
+    UnreadAnswers,
 )
 from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.access.security import KeyPair, NodeKeys, Tokens
 from tiercluster.node.access.shares import may_take
+from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 from tiercluster.node.store.parts.service import ChannelOffer
 
 from .poller import READ, WRITE, Poller
@@ -81,7 +84,9 @@ class DirectPort:
         serve: Serve,
         limit: int,
         counters: Counter[str],
+        answers: UnreadAnswers,
         keys: NodeKeys | None = None,
+        memory: MemoryBudget = AMPLE,
     ) -> None:
         self.serve = serve
         self.on_arriving: Callable[[bytes], None] = lambda identity: None
@@ -89,7 +94,8 @@ class DirectPort:
         self._limit = limit
         self._places = Counter[int]()  # by application: the connections that have shown a token
         self._poller = poller
-        self._clients = ConnectionLimits[TcpClient](self._drop_for)
+        self._answers = answers
+        self._clients = ConnectionLimits[TcpClient](self._drop_for, answers, memory)
         # The queue of connections with work to do, oldest first, each with its ready events.
         self._line: dict[TcpClient, int] = {}
         self._strangers = Strangers[TcpClient]() if keys else None
@@ -192,10 +198,12 @@ class DirectPort:
             self._flush(client)
         return True
 
-    def unread_bytes(self, identity: bytes) -> int:
-        """Return how many bytes of answers are still waiting to be sent on this connection."""
+    def is_clogged(self, identity: bytes) -> bool:
+        """Return whether to delay a connection's reads, because too many answers are unsent."""
         client = self._connections.get(identity)
-        return client.unsent_bytes if client is not None else 0
+        if client is None:
+            return False
+        return client.unsent_bytes > CLOGGED_BYTES or self._answers.is_crowded(client.application)
 
     def __len__(self) -> int:
         """Return the number of open connections."""

@@ -34,6 +34,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
+from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import NodeKeys, load_node_keys
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys
@@ -130,6 +131,7 @@ def run_node(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)
     log_to_stderr(settings.id if settings.shard_of else "")
+    _log_memory(settings)
     node = Node(settings, lambda: ready())
     gc.freeze()  # with the node's tables, which may be long by the first young collections
     supervisor = Supervisor(os.environ, node.control.life)
@@ -155,6 +157,18 @@ def run_node(
     if finish.refusal:
         raise Dismissed(finish.refusal)
     return 0 if finish.ok else 1
+
+
+def _log_memory(settings: NodeSettings) -> None:
+    """Log what the memory limit means for this node. The first shard speaks for all."""
+    budget = settings.memory
+    if budget.size_bytes is None or settings.id != settings.key_name:
+        return
+    if shortage := budget.shortage:
+        problem = shortage.describe(settings.id)
+        log.warning("memory_limit_too_low", problem=problem, remedy=shortage.advice)
+    else:
+        log.info("memory_budget", for_buffers=short_size(budget.size_bytes))
 
 
 def wait_for_end(node: Node) -> None:

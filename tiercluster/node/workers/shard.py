@@ -24,7 +24,6 @@ from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
-from tiercluster.node.access.backpressure import CLOGGED_BYTES
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import NodeKeys
@@ -107,13 +106,22 @@ class ShardWorker:
             clock=monotonic,
             wall_clock=time.time,
             access=access,
+            memory=settings.memory,
         )
         self._clients.on_request = loop.frames_received
         count_bad_reply = partial(core.reports.count, "bad_replies")
         self._peers = PeerLinks(
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
         )
-        self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
+        self._direct = DirectPort(
+            poller,
+            serve=loop.frames_received,
+            limit=tcp_places(),
+            counters=counters,
+            answers=self._clients.unread_answers,
+            keys=keys,
+            memory=settings.memory,
+        )
         self._direct.on_arriving = loop.frames_arriving
         self._direct.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
         self._direct_port = 0  # its number
@@ -271,7 +279,7 @@ class ShardWorker:
 
     def is_clogged(self, identity: bytes) -> bool:
         if len(identity) == ID_BYTES:
-            return self._direct.unread_bytes(identity) > CLOGGED_BYTES
+            return self._direct.is_clogged(identity)
         return self._clients.unread_answers.is_clogged(identity)
 
     # --- the core's `Outbound` --------------------------------------------------------------------

@@ -7,17 +7,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from tiercluster.node import memory_budget
 from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import (
     CLOGGED_BYTES,
-    CROWDED_BYTES,
     CROWDED_SLOW_S,
     FAIR_BYTES,
     HEARTBEAT_BYTES_PER_S,
-    MAX_HELD_BYTES,
     MAX_JOINED_BYTES,
-    MAX_UNREAD_ANSWER_BYTES,
-    MAX_UNREAD_REQUEST_BYTES,
+    OVERFLOW_FACTOR,
     RECEIPT_BYTES,
     SLOW_S,
     Connection,
@@ -26,11 +24,17 @@ from tiercluster.node.access.backpressure import (
     UnreadAnswers,
     UnreadRequests,
 )
+from tiercluster.node.memory_budget import (
+    MAX_ANSWER_BYTES,
+    MAX_DIRECT_PORT_BYTES,
+    MAX_UNREAD_REQUEST_BYTES,
+)
 
 
 class TcpWorld:
     def __init__(self) -> None:
-        self.limits = ConnectionLimits[Connection](self._drop)
+        self.answers = UnreadAnswers({}, Mock())
+        self.limits = ConnectionLimits[Connection](self._drop, self.answers)
         self.dropped: list[tuple[Connection, str]] = []
 
     def _drop(self, connection: Connection, reason: str) -> None:
@@ -83,17 +87,29 @@ def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:
     assert world.dropped == [(connection, "not_reading")]
 
 
+def test_unsent_answers_on_the_direct_port_hold_up_reads_until_their_client_is_dropped() -> None:
+    world = TcpWorld()
+    connection = world.connect(application=1)
+    connection.output.add([bytes(2**20)] * (MAX_ANSWER_BYTES // 2**20 - 1))
+    world.limits.count_memory(connection)
+    assert [world.answers.is_crowded(application) for application in (1, 2)] == [True, False]
+
+    world.limits.drop_slow(CROWDED_SLOW_S + 1)
+    assert world.dropped == [(connection, "not_reading")]
+    assert world.answers.size_bytes == 0
+
+
 def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never() -> None:
     world = TcpWorld()
     world.connect(is_identified=False, held_bytes=FAIR_BYTES)
     unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
-    largest = world.connect(held_bytes=MAX_HELD_BYTES)
+    largest = world.connect(held_bytes=MAX_DIRECT_PORT_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
 
 
 def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:
     unread, receipt = UnreadAnswers({1: b"c"}, Mock()), Mock(done=False)
-    unread.sent(b"c", MAX_UNREAD_ANSWER_BYTES + 1, receipt, 0.0)
+    unread.sent(b"c", OVERFLOW_FACTOR * MAX_ANSWER_BYTES + 1, receipt, 0.0)
     assert unread.has_room_for(b"c", RECEIPT_BYTES - 1)
     assert not unread.has_room_for(b"c", RECEIPT_BYTES)
     receipt.done = True
@@ -102,7 +118,7 @@ def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:
 
 
 def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> None:
-    identities = {fd: bytes((1, fd)) for fd in range(CROWDED_BYTES // CLOGGED_BYTES + 1)}
+    identities = {fd: bytes((1, fd)) for fd in range(MAX_ANSWER_BYTES // CLOGGED_BYTES + 1)}
     identities[99], hang_up = b"\2", Mock()
     unread = UnreadAnswers(identities, hang_up, lambda identity: identity[0])
     for identity in identities.values():
@@ -116,7 +132,7 @@ def test_many_small_connections_of_one_application_give_way_to_a_large_one_of_an
     world = TcpWorld()
     small = [
         world.connect(held_bytes=FAIR_BYTES, application=1)
-        for _ in range(MAX_HELD_BYTES // FAIR_BYTES)
+        for _ in range(MAX_DIRECT_PORT_BYTES // FAIR_BYTES)
     ]
     world.connect(held_bytes=2 * FAIR_BYTES, application=2)
     assert world.dropped == [(one, "memory") for one in small[:2]]
@@ -151,7 +167,7 @@ def test_above_the_limit_the_connection_with_most_unread_requests_is_closed(
 def test_requests_that_were_read_and_heartbeats_do_not_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(backpressure, "MAX_UNREAD_REQUEST_BYTES", 5000)
+    monkeypatch.setattr(memory_budget, "MAX_UNREAD_REQUEST_BYTES", 5000)
     world = RequestsWorld()
     for second in range(1, 20):
         world.received[1] += 6000

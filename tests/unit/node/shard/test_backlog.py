@@ -7,7 +7,7 @@ from collections.abc import Container
 import pytest
 
 from tiercluster.cluster.protocol.messages import Get, Kind, Request, Store
-from tiercluster.node.shard import backlog as backlog_module
+from tiercluster.node import memory_budget
 from tiercluster.node.shard.backlog import BULK_BYTES, BULK_KEYS, TURN_S, Backlog
 
 
@@ -51,7 +51,7 @@ def test_above_the_limit_a_bulk_request_is_not_deferred(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Making room for a large one could mean serving thousands in one turn."""
-    monkeypatch.setattr(backlog_module, "MAX_BYTES", 5 * BULK_BYTES)
+    monkeypatch.setattr(memory_budget, "MAX_BACKLOG_BYTES", 5 * BULK_BYTES)
     served: list[int] = []
     waiting = backlog_of(served)
     taken = [waiting.takes(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
@@ -76,7 +76,7 @@ def test_reads_wait_while_their_connection_is_clogged() -> None:
 def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(backlog_module, "MAX_HELD_BYTES", 1000)
+    monkeypatch.setattr(memory_budget, "MAX_DELAYED_READ_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})
     assert all(waiting.holds(b"a", get(rid, 1)) for rid in (1, 2, 3))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tiercluster.cluster.protocol.messages import Kind, Mode, Request, Store
-from tiercluster.node.shard.refused_bodies import KEPT_S, MAX_BYTES, RefusedBodies
+from tiercluster.node.memory_budget import MAX_REFUSED_BODY_BYTES
+from tiercluster.node.shard.refused_bodies import KEPT_S, RefusedBodies
 
 CLIENT = b"client.."
 BODY = bytes(8 * 2**20)
@@ -26,6 +27,6 @@ def test_the_oldest_go_above_the_limit_and_all_after_a_while() -> None:
     bodies = RefusedBodies()
     for rid in range(20):
         bodies.keep(store(rid), 0.0)
-    assert (bodies.size_bytes, bodies.pop(CLIENT, 0)) == (MAX_BYTES, b"")
+    assert (bodies.size_bytes, bodies.pop(CLIENT, 0)) == (MAX_REFUSED_BODY_BYTES, b"")
     bodies.expire(KEPT_S)
     assert bodies.size_bytes == 0

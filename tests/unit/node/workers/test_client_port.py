@@ -17,7 +17,7 @@ import zmq
 from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION
-from tiercluster.node.access import backpressure
+from tiercluster.node import memory_budget
 from tiercluster.node.access.backpressure import CROWDED_SLOW_S, SLOW_S
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
@@ -100,7 +100,7 @@ def test_a_client_that_never_reads_is_hung_up_on(
     world: World, is_crowded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_crowded:
-        monkeypatch.setattr(backpressure, "CROWDED_BYTES", 2**20)
+        monkeypatch.setattr(memory_budget, "MAX_ANSWER_BYTES", 2**20)
     else:  # the kernel's clock cannot be moved, and by that the connection has just sent something
         monkeypatch.setattr(client_port, "STUCK_S", 0.0)
     assert world.unread.is_clogged(b"other") is is_crowded
@@ -128,7 +128,7 @@ def test_smaller_answers_are_counted_together(world: World) -> None:
 def test_only_unread_requests_count_and_those_of_a_dropped_connection_are_not_served(
     connected: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backpressure, "MAX_UNREAD_REQUEST_BYTES", 5000)
+    monkeypatch.setattr(memory_budget, "MAX_UNREAD_REQUEST_BYTES", 5000)
     port = connected.port
     connected.send([bytes(6000)])
     port.receive()

@@ -7,6 +7,7 @@ import socket
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,9 @@ from tests.harness.direct_node import soon
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.common.clock import monotonic
+from tiercluster.node import memory_budget
 from tiercluster.node.access import backpressure
+from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
 
@@ -28,7 +31,9 @@ class World:
         self._stack = stack
         self._poller = stack.enter_context(closing(Poller()))
         self.counters = Counter[str]()
-        self.port = DirectPort(self._poller, self._serve, 9, self.counters)
+        self.port = DirectPort(
+            self._poller, self._serve, 9, self.counters, UnreadAnswers({}, Mock())
+        )
         stack.callback(self.port.close)
         self._address = "127.0.0.1", self.port.listen("127.0.0.1:1", 0)
         self.served: list[int] = []
@@ -85,7 +90,7 @@ def test_connections_take_turns_when_time_is_short(
 def test_the_connection_that_holds_most_memory_is_dropped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backpressure, "MAX_HELD_BYTES", 50 * MIB)
+    monkeypatch.setattr(memory_budget, "MAX_DIRECT_PORT_BYTES", 50 * MIB)
     world.ask(45 * MIB)
     world.turns(20)
     modest, left = world.ask(20 * MIB), 20 * MIB

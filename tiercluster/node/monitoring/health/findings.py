@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.node_status import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
+from tiercluster.node.memory_budget import MemoryShortage
 from tiercluster.tiermap import (
     ON_ETCD,
     AdminState,
@@ -95,6 +96,7 @@ class FindingKind(StrEnum):
     VOTERS_CHANGING = auto()
     VOTERS_GROWING = auto()
     INDEX_TOO_LARGE = auto()
+    MEMORY_LIMIT = auto()
     OLD_CREDENTIALS = auto()
     STOPPING = auto()
     DRAINING = auto()
@@ -163,6 +165,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}"),
     FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters"),
     FindingKind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", is_awaited=False),
+    FindingKind.MEMORY_LIMIT: Rule(Level.WARNING, "memory of {}", is_awaited=False),
     # A rolling restart is one way to reload them.
     FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, "credentials of {}", is_awaited=False),
     FindingKind.STOPPING: Rule(Level.NOTE, "node {}"),
@@ -988,6 +991,8 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
     if stale := status.count("copies_stale"):
         text = f"{node} found {stale} replicas older than the owner's entry; this is a bug"
         yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
+    if shortage := MemoryShortage.from_counters(status.counters):
+        yield Finding(FindingKind.MEMORY_LIMIT, node, shortage.describe(node), shortage.advice)
     if excess := status.count("index_excess_bytes"):
         text = (
             f"the disk index of {node} needs {short_size(excess)} more memory than hot and warm "

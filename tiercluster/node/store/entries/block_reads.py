@@ -14,6 +14,7 @@ from functools import partial
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, read_bytes, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.serialization import head_of
 
@@ -21,7 +22,6 @@ from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
-MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it
 PORTION = 256  # entries that are read in one turn
 PORTION_BYTES = 4 * 2**20  # the unpacked size of their blocks
 
@@ -45,7 +45,7 @@ class Reading:
     then: Callable[[float], None]
     until: float
     heads: bool = False
-    max_bytes: int = MAX_HELD_BYTES
+    max_bytes: int = MAX_DISK_READ_BYTES
     is_urgent: bool = False
     begun: int = 0  # how many of the wanted entries have been requested
     waiting: int = 0  # how many of those still wait for the disk
@@ -178,7 +178,8 @@ class BlockReads(Job):
         reading.waiting -= count
         if reading.waiting:
             return
-        has_room = reading.held_bytes < reading.max_bytes and self._held_bytes < MAX_HELD_BYTES
+        is_within_budget = self._held_bytes < self._store.memory.disk_read_bytes
+        has_room = reading.held_bytes < reading.max_bytes and is_within_budget
         is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
         if is_over or not (has_room or reading.heads):
             self._end(reading, now)

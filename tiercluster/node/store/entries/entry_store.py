@@ -126,6 +126,7 @@ class EntryStore(Job):
     def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
         self.tier_health = tier_health
         self._hot_breaker = tier_health.tiers[HOT].breaker
+        self.memory = settings.memory
         self.hot = HotTier(settings.hot)
         self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)

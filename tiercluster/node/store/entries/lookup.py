@@ -20,8 +20,9 @@ from tiercluster.cluster.protocol.messages import WRITES, Refusal, Status
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.jobs import Job
+from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
 
-from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
+from .block_reads import BlockReads, Reading
 from .cold_queue import ColdQueue
 from .entry_store import (
     FAILED,
@@ -72,7 +73,7 @@ class Query:
     origin: Origin | None
     until: float
     heads: bool = False
-    max_bytes: int = MAX_HELD_BYTES
+    max_bytes: int = MAX_DISK_READ_BYTES
     rounds: int = MAX_ROUNDS
     shows_out: bool = False
     doubts_absence: bool = False

@@ -12,8 +12,10 @@ The index of the packed entries is charged to the memory tiers: first to warm, t
 Writers may outrun a disk, this node's or a replica's:
 
     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
-    half of MAX_LENT_BYTES wait --> writes are refused, and their clients try again
-    more than MAX_LENT_BYTES wait --> blocks are dropped
+    they fill half of the disk's queue --> writes are refused, and their clients try again
+    they overflow it --> blocks are dropped
+
+The size of that queue is `MemoryBudget.disk_queue_bytes`.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
 CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
-MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
-LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
+# How far blocks may exceed warm while the disk is out: what may have been on its way to the disk.
+LENT_WHILE_OUT_BYTES = 32 * 2**20
 MAX_WAIT_S = 1.0  # for a writer without a deadline
 
 # A step of `SecondChance` ends at either of these limits, or at BATCH_BYTES.
@@ -91,6 +93,7 @@ class Tiering(Job):
     def __post_init__(self) -> None:
         self._packed = self._store.packed
         self._tier_health = self._store.tier_health
+        self._queue_bytes = self._store.memory.disk_queue_bytes
         self.held_writers: list[_HeldWriter] = []
         self.retention = Retention(self._store)
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
@@ -260,7 +263,7 @@ class Tiering(Job):
             return self.was_full
         if COLD in self._tier_health.writable:
             self._writer.write(excess, now)
-            self._drop_overflow(MAX_LENT_BYTES, "dropped_disk_too_slow")
+            self._drop_overflow(self._queue_bytes, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
             # replicas do not displace entries of which this node has the only copy.
@@ -357,7 +360,7 @@ class Tiering(Job):
     def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
         if place == COLD:
             packed = self._packed
-            has_room = packed.leaving.size_bytes < MAX_LENT_BYTES
+            has_room = packed.leaving.size_bytes < self._queue_bytes
             is_taken = has_room and self._fits_disk(record)
             return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
         failure = self._try(place, record, slot, expires)
@@ -422,9 +425,9 @@ class Tiering(Job):
             if is_busy or 4 * leaving > FULL_LEAVING_BYTES:
                 flags |= Pressure.BUSY
             waiting += max(0, self._above()) + leaving
-        if waiting <= MAX_LENT_BYTES // 8:
+        if waiting <= self._queue_bytes // 8:
             return flags
-        if waiting > MAX_LENT_BYTES // 2:
+        if waiting > self._queue_bytes // 2:
             flags |= Pressure.FULL
         return flags if self.is_disk_silent else flags | Pressure.BEHIND
 

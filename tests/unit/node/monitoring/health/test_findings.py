@@ -161,6 +161,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view({"disk_of": "i"}, stop=ClusterStop(8)), "stopped", True),
     (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
     (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
+    (view(says={"counters": {"memory_shortage_limit_bytes": 1}}), "memory_limit n2", False),
     (view(says={"counters": {"old_credentials": 3}}), "old_credentials n2", False),
     (view(says={"counters": {"credentials_not_reloaded": 1}}), "old_credentials n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),

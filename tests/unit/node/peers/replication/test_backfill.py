@@ -10,6 +10,7 @@ from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node import memory_budget
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
@@ -135,7 +136,7 @@ def test_a_backfill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
 def test_writers_wait_for_the_disk_of_a_replica_and_are_then_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", 4 * MiB)
+    monkeypatch.setattr(memory_budget, "MAX_DISK_QUEUE_BYTES", 4 * MiB)
     cluster = Cluster()
     cluster["n2"].holds_cold = True
     names = cluster.keys_of("n1", "n2", count=200)

@@ -12,6 +12,7 @@ import pytest
 from tests.unit.node.shard_world import World, counter, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Store, Stored
+from tiercluster.node import memory_budget
 from tiercluster.node.common.cold_messages import (
     SILENT_S,
     ColdActivity,
@@ -24,7 +25,6 @@ from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
 from tiercluster.node.store.tiers.entry import COLD
@@ -370,7 +370,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
 def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", 32 * MiB)
+    monkeypatch.setattr(memory_budget, "MAX_DISK_QUEUE_BYTES", 32 * MiB)
     world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
     world.hold_cold, packed = True, world.shard.store.packed
     rids = []
@@ -417,7 +417,7 @@ def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
 def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", MiB // 2)
+    monkeypatch.setattr(memory_budget, "MAX_DISK_QUEUE_BYTES", MiB // 2)
     world = World()
     world.hold_cold = True
     burst(world, 1)

@@ -1,0 +1,205 @@
+"""A node's memory budget: what its memory limit leaves for buffers, and how much each may take.
+
+    the limit = the processes + the hot and warm tiers + the budget
+
+Every buffer that grows with the load takes its size from `MemoryBudget`. The shares add up to more
+than the budget, because a write passes through several buffers in turn, and because clients are
+made to wait long before the last resorts are reached. docs/design/connections.md#memory
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+
+from tiercluster.common.units import exact_size, short_size
+
+MiB = 2**20
+
+# What a node takes apart from its buffers; measured in docs/reference/cluster/benchmarks.md.
+PROCESS_BYTES = 110 * 10**6
+EXTRA_SHARD_BYTES = 75 * 10**6
+TIER_FACTOR = 1.15  # the memory of a full tier, as a multiple of its size
+
+MIN_BUDGET_BYTES = 128 * MiB  # of each shard; the tiers do not fit if they leave less
+AMPLE_BUDGET_BYTES = 2048 * MiB  # from here on, a node behaves as if it had no limit
+
+# The sizes of the buffers with an ample budget.
+MAX_RESERVED_BYTES = 24 * MiB  # less than a replica may lag behind (`stream.MAX_BYTES`)
+MAX_UNREAD_REQUEST_BYTES = 1024 * MiB
+MAX_BACKLOG_BYTES = 256 * MiB
+MAX_DELAYED_READ_BYTES = 64 * MiB
+MAX_REFUSED_BODY_BYTES = 64 * MiB
+MAX_DISK_READ_BYTES = 64 * MiB
+MAX_ANSWER_BYTES = 256 * MiB
+MAX_DIRECT_PORT_BYTES = 256 * MiB
+MAX_DISK_QUEUE_BYTES = 256 * MiB
+
+UNRESERVED_SHARE = 2048  # so 500 clients that write without a reservation take a quarter
+TRANSFER_BYTES = 5 * MiB // 4  # of a thread, its buffer and its TLS connection in the disk process
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryShortage:
+    """Says that a node's tiers do not fit its memory limit. All sizes are those of a whole machine.
+
+    Attributes:
+        limit_bytes: The memory limit.
+        needed_bytes: The lowest limit that the configured tiers fit.
+        hot_bytes: A size of the hot tier that would fit; 0 if the limit is too low for any.
+        warm_bytes: The size of the warm tier that goes with it.
+    """
+
+    limit_bytes: int
+    needed_bytes: int
+    hot_bytes: int
+    warm_bytes: int
+
+    def counters(self) -> dict[str, int]:
+        """Return the counters by which a node's status reports the shortage."""
+        return {f"memory_shortage_{name}": size for name, size in asdict(self).items()}
+
+    @classmethod
+    def from_counters(cls, counters: Mapping[str, int]) -> MemoryShortage | None:
+        """Return the shortage that a node's status reports, if it reports one."""
+        sizes = [counters.get(f"memory_shortage_{field.name}", 0) for field in fields(cls)]
+        return cls(*sizes) if any(sizes) else None
+
+    def describe(self, node: str) -> str:
+        return (
+            f"{node} needs {short_size(self.needed_bytes)} of memory for its tiers and buffers, "
+            f"but is limited to {short_size(self.limit_bytes)}, so it may be killed as it fills up"
+        )
+
+    @property
+    def advice(self) -> str:
+        raise_limit = f"raise the memory limit to {exact_size(self.needed_bytes)}"
+        if not self.hot_bytes:
+            return f"{raise_limit}; even the smallest tiers do not fit the current limit"
+        sizes = f"--hot {exact_size(self.hot_bytes)} --warm {exact_size(self.warm_bytes)}"
+        return f"restart it with {sizes}, or {raise_limit}"
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryBudget:
+    """The memory that one shard may use for buffers, and the size of each buffer in bytes.
+
+    Attributes:
+        size_bytes: The budget; None if memory is ample.
+        shortage: Set if the tiers leave less than the smallest budget, which is used regardless.
+    """
+
+    size_bytes: int | None = None
+    shortage: MemoryShortage | None = None
+
+    def _share(self, share: float, max_bytes: int) -> int:
+        if self.size_bytes is None:
+            return max_bytes
+        return min(int(self.size_bytes * share), max_bytes)
+
+    # --- writes -----------------------------------------------------------------------------------
+
+    @property
+    def unreserved_bytes(self) -> int | None:
+        """The large writes that a client may have under way without a reservation; None for all."""
+        return None if self.size_bytes is None else self.size_bytes // UNRESERVED_SHARE
+
+    @property
+    def reserved_bytes(self) -> int:
+        """The writes that have a reservation, and are not answered yet. Further ones wait."""
+        return self._share(1 / 8, MAX_RESERVED_BYTES)
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The bulk requests that wait for their turn. Further ones are served at once."""
+        return self._share(1 / 4, MAX_BACKLOG_BYTES)
+
+    @property
+    def refused_body_bytes(self) -> int:
+        """The values of refused writes that are kept for their retries."""
+        return self._share(1 / 8, MAX_REFUSED_BODY_BYTES)
+
+    @property
+    def disk_queue_bytes(self) -> int:
+        """The entries that wait for the disk, beyond the warm tier. Writers wait much earlier."""
+        return self._share(3 / 8, MAX_DISK_QUEUE_BYTES)
+
+    # --- reads ------------------------------------------------------------------------------------
+
+    @property
+    def answer_bytes(self) -> int:
+        """The answers that clients have not read yet, on both ports. Further reads wait."""
+        return self._share(1 / 6, MAX_ANSWER_BYTES)
+
+    @property
+    def delayed_read_bytes(self) -> int:
+        """The requests of the reads that wait for that reason. Further ones are refused."""
+        return self._share(1 / 8, MAX_DELAYED_READ_BYTES)
+
+    @property
+    def disk_read_bytes(self) -> int:
+        """The values that were read for unfinished requests. Above it, answers are partial."""
+        return self._share(1 / 8, MAX_DISK_READ_BYTES)
+
+    def transfers(self, most: int) -> int:
+        """Return how many parts of large values may be transferred at once, up to ``most``."""
+        return self._share(1 / 8, most * TRANSFER_BYTES) // TRANSFER_BYTES
+
+    # --- last resorts, against clients that do not wait -------------------------------------------
+
+    @property
+    def unread_request_bytes(self) -> int:
+        """The requests in ZeroMQ's queues. Above it, a connection is closed."""
+        return self._share(1 / 2, MAX_UNREAD_REQUEST_BYTES)
+
+    @property
+    def direct_port_bytes(self) -> int:
+        """The requests and answers on the direct port. Above it, connections are closed."""
+        return self._share(1 / 2, MAX_DIRECT_PORT_BYTES)
+
+
+AMPLE = MemoryBudget()
+
+
+def plan_budget(
+    limit_bytes: int | None, *, hot_bytes: int, warm_bytes: int, shards: int
+) -> MemoryBudget:
+    """Return the budget of each shard of a machine.
+
+    Args:
+        limit_bytes: The memory limit that all the shards share; None if there is none.
+        hot_bytes: The size of the hot tier, of all shards together.
+        warm_bytes: The size of the warm tier, of all shards together.
+        shards: The number of shards.
+    """
+    if limit_bytes is None:
+        return AMPLE
+
+    process_bytes = PROCESS_BYTES + (shards - 1) * EXTRA_SHARD_BYTES
+    tier_bytes = int(TIER_FACTOR * (hot_bytes + warm_bytes))
+    budget_bytes = (limit_bytes - process_bytes - tier_bytes) // shards
+    if budget_bytes >= AMPLE_BUDGET_BYTES:
+        return AMPLE
+    if budget_bytes >= MIN_BUDGET_BYTES:
+        return MemoryBudget(budget_bytes)
+
+    # Suggest tiers of the same proportions, in whole MiB. Each shard needs 1 MiB of each tier.
+    fixed_bytes = process_bytes + shards * MIN_BUDGET_BYTES
+    scale = (limit_bytes - fixed_bytes) / tier_bytes
+    hot_mib = int(hot_bytes * scale) // MiB
+    warm_mib = int(warm_bytes * scale) // MiB
+    room_mib = int((limit_bytes - fixed_bytes) / TIER_FACTOR) // MiB
+    if room_mib < 2 * shards:
+        hot_mib = warm_mib = 0
+    elif min(hot_mib, warm_mib) < shards:
+        hot_mib = min(max(hot_mib, shards), room_mib - shards)
+        warm_mib = room_mib - hot_mib
+
+    needed_mib = (fixed_bytes + tier_bytes) // MiB + 1
+    shortage = MemoryShortage(
+        limit_bytes=limit_bytes,
+        needed_bytes=needed_mib * MiB,
+        hot_bytes=hot_mib * MiB,
+        warm_bytes=warm_mib * MiB,
+    )
+    return MemoryBudget(MIN_BUDGET_BYTES, shortage)
