@@ -124,6 +124,8 @@ class PartService(Job):
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
         self._issued = 0
+        # The tickets of the transfers that have begun on an open channel, by their requests.
+        self._begun: dict[MovePart, bytes] = {}
 
     @property
     def hits(self) -> int:
@@ -287,6 +289,11 @@ class PartService(Job):
     def _move(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
+        # A client repeats a request if this node pauses, and uses whichever answer it reads first.
+        # Told BUSY, it would wait for its own first transfer, which in turn waits for the client.
+        if args.channel and (ticket := self._begun.get(args)):
+            return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
+
         held = self._table.held.get(part)
         if not args.is_copy:
             self._background.note_request(now, work_of(args.end - args.start))
@@ -378,7 +385,7 @@ class PartService(Job):
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:
             order = replace(order, channel=args.channel, is_patient=args.is_patient)
-            ticket = self._ticket(held, order, sender, now)
+            ticket = self._ticket(args, held, order, sender, now)
             return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
         is_begun = self._files.move(held, order, moved, now, sender)
         return None if is_begun else _moved(PartState.FAILED)
@@ -401,9 +408,11 @@ class PartService(Job):
             del self._tickets[number]
         places = Counter([ticket.sender.application for ticket in self._tickets.values()])
         places.update([transfer.sender.application for transfer in self._files.moving.values()])
-        return may_take(places, sender.application, MAX_TRANSFERS)
+        return may_take(places, sender.application, self._store.memory.transfers(MAX_TRANSFERS))
 
-    def _ticket(self, held: HeldPart, order: ColdMovePart, sender: Sender, now: float) -> bytes:
+    def _ticket(
+        self, args: MovePart, held: HeldPart, order: ColdMovePart, sender: Sender, now: float
+    ) -> bytes:
         offer = self._offer
         self._issued = self._issued + 1
         if not offer.port:
@@ -414,7 +423,13 @@ class PartService(Job):
         )
         order = replace(order, ticket=ticket.pack(), identity=offer.identity)
         if order.channel:
-            self._files.move(held, order, lambda *_: None, now, sender)
+            self._begun[args] = order.ticket
+
+            def forget(*_: object) -> None:
+                self._begun.pop(args, None)
+
+            if not self._files.move(held, order, forget, now, sender):
+                forget()
         else:
             self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
         return order.ticket

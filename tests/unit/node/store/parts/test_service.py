@@ -264,7 +264,19 @@ def test_a_small_part_on_an_open_channel_gets_its_ticket_without_waiting_for_the
     fields, _ = write(ABSENT._replace(size_bytes=PIECE), via=Via.CHANNEL)
     fields = replace(fields, channel=bytes(16))
     assert shard.ask(fields).ticket
-    assert shard.ask(fields).state == PartState.BUSY, "the file must be created only once"
+    on_another_channel = replace(fields, channel=b"\1" * 16)
+    assert shard.ask(on_another_channel).state == PartState.BUSY, "the file is created only once"
+    assert len(shard.shard.files.moving) == 1
+
+
+def test_a_repeated_request_gets_the_ticket_of_the_transfer_that_it_has_begun() -> None:
+    shard = Shard()
+    shard.hold_cold = True
+    fields, _ = write(ABSENT, via=Via.CHANNEL)
+    fields = replace(fields, channel=bytes(16))
+    first = shard.ask(fields)
+    repeated = shard.ask(fields)
+    assert (repeated.state, repeated.ticket) == (PartState.READY, first.ticket)
     assert len(shard.shard.files.moving) == 1
 
 
