@@ -976,7 +976,15 @@ def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int)
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
     stamp = subcall.stamp + later_ms
     kept_ms = subcall.kept_ms - later_ms
-    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes, subcall.is_asking)
+    return Sent(
+        node=link.node,
+        rid=subcall.rid,
+        link_epoch=link.epoch,
+        stamp=stamp,
+        kept_ms=kept_ms,
+        large_bytes=size_bytes,
+        is_asking=subcall.is_asking,
+    )
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -32,7 +33,11 @@ class FakeConnection:
         self.path, self.quick_bytes, self.round_trip = NEAR, float(LARGE_BYTES), RoundTrip()
         self.pulse = Pulse(self.round_trip, Route())
         self.window = Window()
+        self.unreserved_bytes: float = math.inf
         self._arrived: deque[list[bytes]] = deque()
+
+    def limit_writes(self, unreserved_bytes: int | None) -> None:
+        self.unreserved_bytes = math.inf if unreserved_bytes is None else unreserved_bytes
 
     def stamp(self, deadline: float) -> int:
         return int((self.offset_ms or 0.0) + deadline * 1000)

@@ -116,6 +116,18 @@ def test_a_late_body_is_named_and_not_sent_again() -> None:
     assert (write.is_done, write.error) == (True, None)
 
 
+def test_a_node_with_little_memory_gets_a_large_body_only_once_it_has_reserved_room() -> None:
+    world = World()
+    world.link.limit_writes(len(LARGE) - 1)
+    write = world.begin(store())
+    world.answer(Status.PROCEED)
+    for_room, whole = world.asked
+    assert (for_room.body, for_room.slow.asked_bytes) == (b"", len(LARGE))
+    assert (whole.body, whole.slow.room_of) == (LARGE, for_room.rid)
+    world.answer(Status.OK)
+    assert (write.is_done, write.error, write.retries) == (True, None, 0)
+
+
 def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
     world = World()
     write = world.begin(store())

@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.access.backpressure import RECEIPT_BYTES, UnreadAnswers
 from tiercluster.node.common.messages import ShardOrder, StopServing
+from tiercluster.node.memory_budget import AMPLE
 from tiercluster.node.shard.backlog import BULK_KEYS, TURN_S
 from tiercluster.node.shard.events import (
     Event,
@@ -157,3 +158,14 @@ def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
     world.loop.request_received(b"c", request(Kind.PROBE, Probe("cold")), APPLICATION)
     refusals = [event.status for event in world.events if type(event) is Intercepted]
     assert refusals == [Status.BAD_REQUEST, Status.FORBIDDEN]
+
+
+def test_reads_from_the_disk_pause_while_unsent_answers_exceed_their_budget() -> None:
+    world = World()
+    world.unread.add(1, AMPLE.answer_bytes + 1)
+    world.turn()
+    world.core.pause_disk_reads.assert_called_once_with(is_paused=True)
+
+    world.unread.add(1, -world.unread.size_bytes)
+    world.turn()
+    world.core.pause_disk_reads.assert_called_with(is_paused=False)
