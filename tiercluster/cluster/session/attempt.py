@@ -366,6 +366,9 @@ class Attempt:
         # If a repeated write is refused as late, nothing tells whether the first was applied.
         if link_epoch == subcall.link_epoch and self.operation.is_write and self._is_costly:
             return False
+        # The node has reserved memory for only one copy.
+        if link_epoch == subcall.link_epoch and subcall.is_reserved:
+            return False
         if now < (
             self._repeat_at(subcall) if link_epoch == subcall.link_epoch else subcall.not_before
         ):
@@ -628,6 +631,7 @@ class Subcall:
     kept_ms: int = 0
     large_bytes: int = 0
     is_asking: bool = False
+    is_reserved: bool = False  # the node has reserved room for the request
     sent_at: float = 0.0
     repeats: int = 0  # how often the request was resent with the same id
     hopped: bool = False  # the request was sent on more than one connection
@@ -695,6 +699,8 @@ class Subcall:
         is_body_resent = self.large_bytes and self.body_at[0] != sent.node and not self.has_asked
         if not sent.is_asking and (is_repeated or is_body_resent):
             self.restarts += 1
+        if not is_repeated:
+            self.is_reserved = self.room_at is not None
         self.node = sent.node
         self.rid = sent.rid
         self.link_epoch = sent.link_epoch

@@ -231,7 +231,9 @@ class ShardLoop:
 
         The client cannot see that for itself, because a tunnel may buffer megabytes.
         """
-        self._step(Intercepted(identity, 0, Kind.RECEIVING, Status.OK, Ack()), self._clock())
+        now = self._clock()
+        self._reservations.note_arriving(now)
+        self._step(Intercepted(identity, 0, Kind.RECEIVING, Status.OK, Ack()), now)
 
     def request_received(
         self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
@@ -251,7 +253,7 @@ class ShardLoop:
             if request.slow.asked_bytes:
                 self._reservations.ask(identity, request, now)
                 return
-            self._reservations.note_write(identity, request)
+            self._reservations.note_write(identity, request, now)
         is_late = now >= self._bulk_until
         may_wait = is_late or self._unread.size_bytes or self._backlog.held
         if may_wait and has_room and self._defer(identity, request, is_late):

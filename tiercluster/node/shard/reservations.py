@@ -25,7 +25,10 @@ from tiercluster.node.access.shares import may_take
 # shorter than the silence after which a client repeats a request.
 WAIT_SHARE = 1 / 4
 MAX_WAIT_S = 0.75
-UNUSED_S = 3.0  # after which a reservation ends if its write has not arrived
+# A reservation whose write has not arrived ends after UNUSED_S in which no large body has been
+# arriving, as it may be queued behind those. At the latest it ends after MAX_UNUSED_S.
+UNUSED_S = 3.0
+MAX_UNUSED_S = 30.0
 MAX_WAITING = 10_000  # requests for room; further ones are told at once to ask again
 POLL_S = 0.005  # between two looks at the reservations, while requests wait for room
 
@@ -54,13 +57,12 @@ class _Reservation:
     """The room for one write.
 
     Attributes:
-        expires: When the reservation ends, unless the write has arrived.
         write: The connection and the request of the write, once it has arrived.
     """
 
     application: int
     size_bytes: int
-    expires: float
+    granted_at: float
     write: tuple[bytes, bytes, int] | None = None
 
 
@@ -86,6 +88,7 @@ class Reservations:
         self._is_unanswered = is_unanswered
         self._reserved: dict[_Name, _Reservation] = {}
         self._reserved_bytes = Counter[int]()  # by application
+        self._arriving_at = 0.0  # when a large body was last seen arriving
         self._overdue_at = 0.0  # when to look for waiters whose time is up
         self.waiting: dict[_Name, _Waiter] = {}
 
@@ -110,11 +113,16 @@ class Reservations:
             until=now + min(time_left_s * WAIT_SHARE, MAX_WAIT_S),
         )
 
-    def note_write(self, identity: bytes, request: Request) -> None:
+    def note_arriving(self, now: float) -> None:
+        """Record that more of some large body has arrived."""
+        self._arriving_at = now
+
+    def note_write(self, identity: bytes, request: Request, now: float) -> None:
         """Record that a write has arrived, so that its reservation lasts until it is answered."""
         assert request.slow is not None
         if reservation := self._reserved.get((request.client, request.slow.room_of)):
             reservation.write = identity, request.client, request.rid
+            self.note_arriving(now)
 
     def tick(self, now: float) -> None:
         """Give the room that has become free to the oldest calls, and answer overdue requests."""
@@ -122,8 +130,7 @@ class Reservations:
 
         while self.waiting and (name := self._next_in_line()):
             waiter = self.waiting.pop(name)
-            expires = now + UNUSED_S
-            self._reserved[name] = _Reservation(waiter.application, waiter.size_bytes, expires)
+            self._reserved[name] = _Reservation(waiter.application, waiter.size_bytes, now)
             self._reserved_bytes[waiter.application] += waiter.size_bytes
             self._answer(waiter.identity, name[1], waiter.kind, Status.PROCEED)
 
@@ -136,7 +143,8 @@ class Reservations:
     def _release(self, now: float) -> None:
         for name, reservation in list(self._reserved.items()):
             if reservation.write is None:
-                is_needed = now < reservation.expires
+                quiet_s = now - max(reservation.granted_at, self._arriving_at)
+                is_needed = quiet_s < UNUSED_S and now < reservation.granted_at + MAX_UNUSED_S
             else:
                 is_needed = self._is_unanswered(*reservation.write)
             if not is_needed:

@@ -121,6 +121,7 @@ def test_a_node_with_little_memory_gets_a_large_body_only_once_it_has_reserved_r
     world.link.limit_writes(len(LARGE) - 1)
     write = world.begin(store())
     world.answer(Status.PROCEED)
+    world.passes(0.9, is_moving=False)  # another write would be repeated by now
     for_room, whole = world.asked
     assert (for_room.body, for_room.slow.asked_bytes) == (b"", len(LARGE))
     assert (whole.body, whole.slow.room_of) == (LARGE, for_room.rid)

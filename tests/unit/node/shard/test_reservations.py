@@ -46,7 +46,7 @@ def test_room_is_reserved_until_the_write_is_answered() -> None:
     assert world.tick(0.0) == [(1, Status.PROCEED), (2, Status.PROCEED)]
 
     world.unanswered.add(11)
-    world.reservations.note_write(b"a", replace(write(11, Slow(room_of=1)), body=bytes(MIB)))
+    world.reservations.note_write(b"a", replace(write(11, Slow(room_of=1)), body=bytes(MIB)), 0.0)
     assert world.tick(0.1) == []
 
     world.unanswered.clear()
@@ -75,6 +75,15 @@ def test_room_that_is_not_used_is_given_to_others() -> None:
     world.tick(0.0)
     world.ask(3)
     assert world.tick(UNUSED_S) == [(3, Status.PROCEED)]
+
+
+def test_room_is_kept_while_its_write_may_be_queued_behind_others() -> None:
+    world = World()
+    world.ask(1, 2)
+    world.tick(0.0)
+    world.ask(3)
+    world.reservations.note_arriving(UNUSED_S - 1)
+    assert world.tick(UNUSED_S) == [(3, Status.SHED)]
 
 
 def test_a_repeated_request_reserves_no_more_room() -> None:
