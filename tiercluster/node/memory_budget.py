@@ -141,6 +141,10 @@ class MemoryBudget:
         """The values that were read for unfinished requests. Above it, answers are partial."""
         return self._share(1 / 8, MAX_DISK_READ_BYTES)
 
+    def one_answer_bytes(self, max_bytes: int) -> int:
+        """Return the size of the values in one answer, at which the other keys are left out."""
+        return self._share(1 / 128, max_bytes)
+
     def transfers(self, most: int) -> int:
         """Return how many parts of large values may be transferred at once, up to ``most``."""
         return self._share(1 / 8, most * TRANSFER_BYTES) // TRANSFER_BYTES

@@ -24,6 +24,7 @@ CAPS = {
     "memory_budget.MAX_DISK_READ_BYTES": 32 * KIB,
     "store.entries.block_reads.PORTION": 8,
     "store.entries.block_reads.PORTION_BYTES": 8 * KIB,
+    "store.entries.block_reads.SMALL_PORTION_BYTES": 2 * KIB,
     "store.entries.block_writer.MESSAGE_BYTES": 8 * KIB,
     "store.entries.clears.MAX_MARKS": 2,
     "store.entries.cold_queue.BATCH": 4,

@@ -205,10 +205,16 @@ class ClientPort:
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
+    def send(
+        self, identity: bytes, frames: list[bytes], now: float, trailer: list[bytes] | None = None
+    ) -> bool:
         """Send an answer without blocking, and return False if there is no room to queue it.
 
         An answer to a client that has disconnected is dropped, and counts as sent.
+
+        With encryption, ZeroMQ reports an answer as sent once it has made an encrypted copy, which
+        stays in memory until the client has read it. A ``trailer`` is a small message that follows
+        a large answer and is tracked in its place, so that the copy is counted too.
         """
         # A routing id alone does not say who gets the answer:
         # 1. A client waits for the disk, and disconnects.
@@ -226,6 +232,9 @@ class ClientPort:
             elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
+                if trailer is not None:
+                    self._send_with_receipt(routing_id, frames)  # which does not copy the body
+                    frames = trailer
                 unread.sent(identity, size, self._send_with_receipt(routing_id, frames), now)
             else:
                 send_frames(self.socket, [routing_id, *frames])

@@ -20,10 +20,11 @@ import zmq
 
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
-from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
+from tiercluster.cluster.protocol.messages import Ack, Fields, Kind, Reply, Status, Welcome
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
+from tiercluster.node.access.backpressure import RECEIPT_BYTES
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import NodeKeys
@@ -79,6 +80,7 @@ class ShardWorker:
     ) -> None:
         self._settings = settings
         self._has_keys = keys is not None
+        self._needs_trailers = self._has_keys and settings.memory.size_bytes is not None
         self._tell_control = tell_control
         self._arrears = arrears
         self._had_arrears = bool(arrears)
@@ -294,7 +296,11 @@ class ShardWorker:
             return self._direct.reply(identity, encode_reply(reply))
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
             reply = self._with_ticket(identity, reply)
-        return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000)
+        trailer = None
+        if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
+            notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
+            trailer = encode_reply(notice)
+        return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000, trailer)
 
     def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
         key = self._clients.key_of(identity)

@@ -24,6 +24,7 @@ from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Un
 MAX_WAITING = 100_000  # entries with a pending read
 PORTION = 256  # entries that are read in one turn
 PORTION_BYTES = 4 * 2**20  # the unpacked size of their blocks
+SMALL_PORTION_BYTES = 2**16  # in its place while memory is short; one entry may be larger
 
 
 @dataclass(slots=True, eq=False)
@@ -95,11 +96,19 @@ class BlockReads(Job):
         if self.ready:
             self._read_portion(self.ready.popleft(), now)
 
+    @property
+    def _has_memory(self) -> bool:
+        """Whether there is room for more values, both here and among the unsent answers."""
+        is_within_budget = self._held_bytes < self._store.memory.disk_read_bytes
+        return is_within_budget and not self._queue.are_reads_paused
+
     def _read_portion(self, reading: Reading, now: float) -> None:
         store = self._store
         on_disk = self._on_disk[reading.heads]
         batch: _Batch = {}
         total = batch_bytes = 0
+        # Every request gets a first portion. Hundreds may hold theirs while they wait for the disk.
+        portion_bytes = PORTION_BYTES if self._has_memory or reading.heads else SMALL_PORTION_BYTES
         reading.waiting += 1  # until the whole portion is requested
         for below in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
@@ -120,7 +129,7 @@ class BlockReads(Job):
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch = {}
                 batch_bytes = 0
-            if total >= PORTION_BYTES or total >= reading.max_bytes:
+            if total >= portion_bytes or total >= reading.max_bytes:
                 break
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
@@ -178,8 +187,7 @@ class BlockReads(Job):
         reading.waiting -= count
         if reading.waiting:
             return
-        is_within_budget = self._held_bytes < self._store.memory.disk_read_bytes
-        has_room = reading.held_bytes < reading.max_bytes and is_within_budget
+        has_room = reading.held_bytes < reading.max_bytes and self._has_memory
         is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
         if is_over or not (has_room or reading.heads):
             self._end(reading, now)

@@ -133,7 +133,7 @@ class ColdQueue(Job):
         self._in_flight: dict[int, _Sent] = {}  # the oldest first
         self._request_id = 0  # 0 is that of `Startup`
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
-        self._are_reads_paused = False
+        self.are_reads_paused = False
         self.sheds = 0
 
     # --- requests ---------------------------------------------------------------------------------
@@ -256,12 +256,12 @@ class ColdQueue(Job):
 
     def pause_reads(self, *, is_paused: bool) -> None:
         """Stop or resume sending the queued reads, whose results would pile up in memory."""
-        self._are_reads_paused = is_paused
+        self.are_reads_paused = is_paused
 
     def flush(self, now: float) -> None:
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
         queued = self._wanted
-        while queued and not self._are_reads_paused and (reading := self._reading) < WINDOW:
+        while queued and not self.are_reads_paused and (reading := self._reading) < WINDOW:
             if reading and self._bytes_in_flight >= WINDOW_BYTES:
                 return
             batch = [first := queued.popleft()]

@@ -132,6 +132,7 @@ class Verbs:
 
     def __post_init__(self) -> None:
         self._change_log = self._store.change_log
+        self._answer_bytes = self._store.memory.one_answer_bytes(MAX_READ_BYTES)
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
@@ -200,7 +201,7 @@ class Verbs:
             has_files = ENVELOPE in encodings and any(map(is_manifest, values, flags))
             is_whole = not has_files and (not misses or self._store.is_all_in_hot)
             # A miss counts as -1 in the sum.
-            if is_whole and sum(sizes) + misses <= MAX_READ_BYTES:
+            if is_whole and sum(sizes) + misses <= self._answer_bytes:
                 self.misses += misses
                 self._reads.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
@@ -230,7 +231,9 @@ class Verbs:
                 self._note_read(key, slot, outcome, max_promoted, now)
             if args.inline_bytes:
                 origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
-            answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
+            # The manifests that files are to replace must stay in the answer.
+            max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
+            answered = gathering.answer(now, max_bytes)  # which may leave out more
             if self._store.parts.changes and self._store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
             self._reads.note(args.keys, gathering.sizes)
@@ -238,7 +241,7 @@ class Verbs:
 
         until = (now + until_of(origin, now)) / 2
         rounds = 0 if args.at_once else MAX_ROUNDS
-        query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=MAX_READ_BYTES)
+        query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes)
         return self._lookup.run(query, now)
 
     def _count_evicted_files(self, answered: Gathering, args: Get) -> None:
@@ -837,10 +840,11 @@ class Gathering:
     def answer(self, now: float, max_bytes: int) -> Answer:
         """Build the GET's answer, marking the values beyond a total of ``max_bytes`` as left out.
 
-        The limit must be large enough for any single value.
+        The first value is included whatever its size.
         """
         for index, total in enumerate(accumulate(map(len, self.values))):
-            if total > max_bytes and self.sizes[index] > 0:
+            is_first = total == len(self.values[index])
+            if total > max_bytes and self.sizes[index] > 0 and not is_first:
                 self._leave_out(index)
         body = b"".join(self.values)
         sizes = tuple(self.sizes)
