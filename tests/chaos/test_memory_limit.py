@@ -28,12 +28,12 @@ class InContainer(ClusterUnderTest):
     """One node, whose hot and warm tiers each have ``tier_size``."""
 
     def __init__(self, directory: Path, group: MemoryGroup, tier_size: str) -> None:
-        self._group = group
+        self._memory_group = group
         sizes = {"hot": tier_size, "warm": tier_size, "cold": "2GiB"}
         super().__init__(directory, nodes=1, sizes=sizes)
 
     def launcher(self, node: str) -> list[str]:
-        return self._group.launcher
+        return self._memory_group.launcher
 
 
 @pytest.fixture
