@@ -700,7 +700,8 @@ class Session:
         return self._small_windows
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        if subcall.tries == 1:  # a retry may have been sent without its body
+        # A retry may have been sent without its body.
+        if subcall.tries == 1 and not subcall.is_asking:
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
         self.members.has_changed = True  # there is room in the window
 
@@ -840,7 +841,9 @@ class Session:
         else:
             members.last_rid += 1
             sent = _new_request(attempt, subcall, node, link, members.last_rid, size_bytes)
-        frames = self._frames(operation, subcall, link, sent)
+            if self._needs_room(operation, subcall, node, link):
+                sent = sent._replace(is_asking=True)
+        frames = self._frames(attempt, subcall, link, sent, now)
         if link.send_request(frames) is None:
             return False
         attempt.note_sent(subcall, sent, now)
@@ -851,12 +854,32 @@ class Session:
             members.renew_by(now + HURRIED_RENEW_S)
         return True
 
+    def _needs_room(self, operation: Operation, subcall: Subcall, node: str, link: Link) -> bool:
+        """Return whether the node must reserve memory before a new request may bring its body."""
+        if link.unreserved_bytes == math.inf:
+            return False
+        if subcall.body_at[0] == node or _reserved_by(subcall, node):
+            return False
+        if operation.node is not None:  # a piece of a large value
+            return operation.total_size() > link.unreserved_bytes
+
+        size_bytes = _large_bytes(operation, subcall.subset)
+        under_way_bytes = max(self._large_writes()[node], size_bytes)
+        return size_bytes > 0 and under_way_bytes > link.unreserved_bytes
+
     def _enter_window(self, node: str, size_bytes: int) -> bool:
         """Count a large write against the limit on bytes in flight to a node; False if reached.
 
         Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
         behind further bodies.
         """
+        under_way = self._large_writes()
+        has_room = under_way[node] < WINDOW_BYTES
+        under_way[node] += size_bytes if has_room else 0
+        return has_room
+
+    def _large_writes(self) -> Counter[str | None]:
+        """Return the size of the large writes under way to each node, counted once a step."""
         if self._windows is None:
             self._windows = Counter()
             for attempt in self._attempts.values():
@@ -864,9 +887,7 @@ class Session:
                     continue
                 for subcall in attempt.subcalls:
                     self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
-        has_room = self._windows[node] < WINDOW_BYTES
-        self._windows[node] += size_bytes if has_room else 0
-        return has_room
+        return self._windows
 
     def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
         """Reserve room for a small write in a slow link's congestion window; False if full."""
@@ -878,16 +899,22 @@ class Session:
         return has_room
 
     def _frames(
-        self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
+        self, attempt: Attempt, subcall: Subcall, link: Link, sent: Sent, now: float
     ) -> list[bytes]:
+        operation = attempt.operation
         asked, body = build_request(operation, subcall.subset)
         if self._speeds.suspects:
-            asked = self._without_files_if_slow(asked, link.node)
+            asked = self._without_files_if_slow(asked, sent.node)
         slow = Slow(sent.kept_ms) if sent.kept_ms else None
         kept_by, body_of = subcall.body_at
         if kept_by == sent.node and not subcall.rid:
             slow = Slow(sent.kept_ms, body_of, len(body))
             body = b""
+        elif sent.is_asking:
+            slow = Slow(asked_bytes=len(body), waited_ms=max(int((now - attempt.began) * 1000), 0))
+            body = b""
+        elif room_of := _reserved_by(subcall, sent.node):
+            slow = Slow(sent.kept_ms, room_of=room_of)
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
         head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
@@ -928,6 +955,14 @@ def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
 
+def _reserved_by(subcall: Subcall, node: str) -> int | None:
+    """Return the id of the request for which this node has reserved room, if it has."""
+    if subcall.room_at is None:
+        return None
+    reserved_at, rid = subcall.room_at
+    return rid if reserved_at == node else None
+
+
 def _new_request(
     attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, size_bytes: int
 ) -> Sent:
@@ -954,7 +989,15 @@ def _repetition(attempt: Attempt, subcall: Subcall, node: str, link: Link, size_
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
     stamp = subcall.stamp + later_ms
     kept_ms = subcall.kept_ms - later_ms
-    return Sent(node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
+    return Sent(
+        node=node,
+        rid=subcall.rid,
+        link_epoch=link.epoch,
+        stamp=stamp,
+        kept_ms=kept_ms,
+        large_bytes=size_bytes,
+        is_asking=subcall.is_asking,
+    )
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:

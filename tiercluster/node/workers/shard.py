@@ -20,11 +20,11 @@ import zmq
 
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
-from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
+from tiercluster.cluster.protocol.messages import Ack, Fields, Kind, Reply, Status, Welcome
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
-from tiercluster.node.access.backpressure import CLOGGED_BYTES
+from tiercluster.node.access.backpressure import RECEIPT_BYTES
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import NodeKeys
@@ -80,6 +80,7 @@ class ShardWorker:
     ) -> None:
         self._settings = settings
         self._has_keys = keys is not None
+        self._needs_trailers = self._has_keys and settings.memory.size_bytes is not None
         self._tell_control = tell_control
         self._arrears = arrears
         self._had_arrears = bool(arrears)
@@ -107,13 +108,22 @@ class ShardWorker:
             clock=monotonic,
             wall_clock=time.time,
             access=access,
+            memory=settings.memory,
         )
         self._clients.on_request = loop.frames_received
         count_bad_reply = partial(core.reports.count, "bad_replies")
         self._peers = PeerLinks(
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
         )
-        self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
+        self._direct = DirectPort(
+            poller,
+            serve=loop.frames_received,
+            limit=tcp_places(),
+            counters=counters,
+            answers=self._clients.unread_answers,
+            keys=keys,
+            memory=settings.memory,
+        )
         self._direct.on_arriving = loop.frames_arriving
         self._direct.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
         self._direct_port = 0  # its number
@@ -271,7 +281,7 @@ class ShardWorker:
 
     def is_clogged(self, identity: bytes) -> bool:
         if len(identity) == ID_BYTES:
-            return self._direct.unread_bytes(identity) > CLOGGED_BYTES
+            return self._direct.is_clogged(identity)
         return self._clients.unread_answers.is_clogged(identity)
 
     # --- the core's `Outbound` --------------------------------------------------------------------
@@ -286,7 +296,11 @@ class ShardWorker:
             return self._direct.reply(identity, encode_reply(reply))
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
             reply = self._with_ticket(identity, reply)
-        return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000)
+        trailer = None
+        if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
+            notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
+            trailer = encode_reply(notice)
+        return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000, trailer)
 
     def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
         key = self._clients.key_of(identity)
