@@ -7,6 +7,7 @@ Each subset of the operation's keys (one owner's) is a `Subcall`, and goes throu
        |                +-- STALE_MAP: not applied; is planned again
        |                +-- RETRY, FENCED: not applied; waits for the node, is planned again
        |                +-- SHED: not applied; waits a moment, is planned again (a retry)
+       |                +-- PROCEED, or SHED, to a request for room: is sent whole, or asks again
        |                +-- the node is DOWN in a newer map: planned again, as a new request (but
        |                    never applied twice by a node that restarted with its data)
        +----------------+-- silence, or the connection was lost: the same request again (same id,
@@ -73,7 +74,9 @@ POLL_S = 0.02
 
 _NUMBERS = count(1)  # numbers the calls; unlike an `id`, a number is never reused
 # These statuses mean that the node asked last has not applied the request.
-_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED})
+# After these refusals a call asks again and again, until the node is ready or the map changes.
+TRY_AGAIN = frozenset({Status.RETRY, Status.FENCED, Status.MISDIRECTED})
+_NOT_APPLIED = TRY_AGAIN | {Status.STALE_MAP, Status.SHED}
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
@@ -365,6 +368,9 @@ class Attempt:
         # If a repeated write is refused as late, nothing tells whether the first was applied.
         if link_epoch == subcall.link_epoch and self.operation.is_write and self._is_costly:
             return False
+        # The node has reserved memory for only one copy.
+        if link_epoch == subcall.link_epoch and subcall.is_reserved:
+            return False
         if now < (
             self._repeat_at(subcall) if link_epoch == subcall.link_epoch else subcall.not_before
         ):
@@ -406,6 +412,9 @@ class Attempt:
         if status is Status.WAITING:
             self._note_waiting(subcall, now)
             return
+        if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
+            self._note_room(subcall, now, is_reserved=status is Status.PROCEED)
+            return
         node = subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
         # A late repetition proves a refusal only while the node would still remember the write.
@@ -432,7 +441,7 @@ class Attempt:
             case Status.STALE_MAP:
                 delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
                 self._replan(subcall, "the map was stale", now + delay)
-            case Status.RETRY | Status.FENCED:
+            case Status.RETRY | Status.FENCED | Status.MISDIRECTED:
                 self._replan(subcall, text or "not ready", now + self._backoff(subcall))
             case Status.SHED:
                 self._shed(subcall, now, text)
@@ -444,6 +453,8 @@ class Attempt:
                 subcall.doubt_node()
                 self._name_prior(subcall)
                 self._replan(subcall, text, now + self._backoff(subcall))
+            case Status.PROCEED:
+                self.fail(ProtocolError(f"{node} has reserved room that was not asked for"))
             case Status.BAD_REQUEST:
                 self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
             case Status.REFUSED:
@@ -458,6 +469,19 @@ class Attempt:
                 self.fail(Unauthorized(text or f"{node} does not allow this"))
             case _:
                 assert_never(status)
+
+    def _note_room(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
+        """Plan the write for which a node has reserved room, or else plan to ask again.
+
+        Neither is a retry. The node is working through its queue, so the timeout starts anew.
+        """
+        why = f"{subcall.node} is busy with other writes, and has no memory for more"
+        self._note_waiting(subcall, now)
+        subcall.note_room(is_reserved=is_reserved)
+        if is_reserved:
+            self._replan(subcall, "", now)
+        else:
+            self._replan(subcall, why, now + BACKOFF_S)
 
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
         left: KeyIndices = ()
@@ -581,6 +605,7 @@ class Sent(NamedTuple):
         stamp: The request's deadline, in ms on the node's clock.
         kept_ms: How long after that deadline the node must still recognize a retry.
         large_bytes: The size of a large body, even if the node had that body already; else 0.
+        is_asking: The request only asks for room for its body.
     """
 
     node: str
@@ -589,6 +614,7 @@ class Sent(NamedTuple):
     stamp: int
     kept_ms: int = 0
     large_bytes: int = 0
+    is_asking: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -606,6 +632,8 @@ class Subcall:
     stamp: int = 0
     kept_ms: int = 0
     large_bytes: int = 0
+    is_asking: bool = False
+    is_reserved: bool = False  # the node has reserved room for the request
     sent_at: float = 0.0
     repeats: int = 0  # how often the request was resent with the same id
     hopped: bool = False  # the request was sent on more than one connection
@@ -623,6 +651,9 @@ class Subcall:
     # All requests so far.
     # The node and id of a refused request whose large body that node has kept.
     body_at: tuple[str | None, int] = None, 0
+    # The node and id of the request for which that node has reserved room.
+    room_at: tuple[str, int] | None = None
+    has_asked: bool = False  # the last answer was to a request for room, so the next is no retry
     restarts: int = 0  # how often a request was repeated, or its large body sent again
     tries: int = 0
     shed: int = 0  # the number of SHED answers
@@ -642,6 +673,8 @@ class Subcall:
         other.restarts = self.restarts
         if subset == self.subset:
             other.body_at = self.body_at
+            other.room_at = self.room_at
+            other.has_asked = self.has_asked
             other.large_bytes = self.large_bytes
         other.tries = self.tries
         other.shed = self.shed
@@ -665,10 +698,21 @@ class Subcall:
             self.began = at
         self.repeats = self.repeats + 1 if is_repeated else 0
         self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
-        if is_repeated or (self.large_bytes and self.body_at[0] != sent.node):
+        is_body_resent = self.large_bytes and self.body_at[0] != sent.node and not self.has_asked
+        if not sent.is_asking and (is_repeated or is_body_resent):
             self.restarts += 1
-        self.node, self.rid, self.link_epoch, self.stamp, self.kept_ms, self.large_bytes = sent
+        if not is_repeated:
+            self.is_reserved = self.room_at is not None
+        self.node = sent.node
+        self.rid = sent.rid
+        self.link_epoch = sent.link_epoch
+        self.stamp = sent.stamp
+        self.kept_ms = sent.kept_ms
+        self.large_bytes = sent.large_bytes
+        self.is_asking = sent.is_asking
         self.body_at = None, 0
+        self.room_at = None
+        self.has_asked = False
         self.sent_at = at
         self.tries += 1
         self.repeat_at = repeat_at
@@ -677,16 +721,23 @@ class Subcall:
         self.horizon = horizon
 
     def note_status(self, status: Status, text: str) -> None:
-        if self.large_bytes and text != NO_BODY:
+        if self.large_bytes and not self.is_asking and text != NO_BODY:
             self.body_at = self.node, self.rid
         if status is not Status.DEADLINE:  # the last of many retries is often late
             self.fenced_by = self.node if status is Status.FENCED else None
         if status is Status.SHED:
             self.shed += 1
-        elif status in (Status.RETRY, Status.FENCED):
+        elif status in TRY_AGAIN:
             self.polls = True
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)
+
+    def note_room(self, *, is_reserved: bool) -> None:
+        """Record the answer to a request for room, which does not count as a try."""
+        assert self.node is not None
+        self.room_at = (self.node, self.rid) if is_reserved else None
+        self.has_asked = True
+        self.tries -= 1 + self.repeats
 
     def note_deferred(self) -> None:
         """Keep the node's request to wait as the explanation of a timeout."""

@@ -62,7 +62,7 @@ from tiercluster.operations.interface import ClientClosed, Counts
 from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import must_poll, pollable_pipe
 
-from .attempt import Attempt, RetryBudget, Sent, Subcall
+from .attempt import TRY_AGAIN, Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
 from .operations import WIRE_FORMS, KeyIndices, MapOp, build_request, fits_one_message, kind_of
 
@@ -359,11 +359,11 @@ class Session:
         if not subsets or deadline - now < len(subsets) * _MIN_TIME_S:
             return self.begin(operation, now, deadline)
         waiting: list[_InFlight] = []
-        for link, subset in subsets:
+        for node, link, subset in subsets:
             members.last_rid = rid = members.last_rid + 1
             epoch = link.epoch
             stamp = link.stamp(deadline)
-            way = link.send_request(self._encode(operation, subset, link, rid, stamp))
+            way = link.send_request(self._encode(operation, subset, node, rid, stamp))
             if way is None:
                 break
             waiting.append(_InFlight(way, link, subset, rid, epoch, stamp))
@@ -374,7 +374,7 @@ class Session:
         if detour is None and not unsent:
             self._count(operation)
             return None
-        left = [subset for _, subset in unsent]
+        left = [subset for _, _, subset in unsent]
         detour = detour or _Detour()
         if detour.left:
             left = [detour.left, *left]
@@ -384,16 +384,26 @@ class Session:
         return attempt
 
     def _encode(
-        self, operation: Operation, subset: KeyIndices, link: Link, rid: int, stamp: int
+        self, operation: Operation, subset: KeyIndices, node: str, rid: int, stamp: int
     ) -> list[bytes]:
         kind, build, _ = WIRE_FORMS[type(operation)]
         asked, body = build(operation, subset)
         if self._speeds.suspects:
-            asked = self._without_files_if_slow(asked, link.node)
-        kind = kind or kind_of(operation)
-        version = self.feed.version
+            asked = self._without_files_if_slow(asked, node)
         # Every request passes here, and keyword arguments would slow it down.
-        return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))  # noqa: FBT003
+        return encode_request(
+            Request(
+                kind or kind_of(operation),
+                rid,
+                self.feed.version,
+                stamp,
+                self.client,
+                False,  # noqa: FBT003
+                asked,
+                body,
+                (node, self.feed.founded),
+            )
+        )
 
     def _await_reply(
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
@@ -649,7 +659,7 @@ class Session:
             self._apply_map(link, reply)
         elif reply.status is Status.DEADLINE:
             link.offset_ms = reply.clock_ms - now * 1000
-        elif reply.status in (Status.RETRY, Status.FENCED):
+        elif reply.status in TRY_AGAIN:
             self.members.ask_others_for_map(link, now)
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
@@ -690,7 +700,8 @@ class Session:
         return self._small_windows
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        if subcall.tries == 1:  # a retry may have been sent without its body
+        # A retry may have been sent without its body.
+        if subcall.tries == 1 and not subcall.is_asking:
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
         self.members.has_changed = True  # there is room in the window
 
@@ -826,11 +837,13 @@ class Session:
         if is_slow and not is_repeated and not self._enter_small_window(link, operation, subcall):
             return False
         if is_repeated:
-            sent = _repetition(attempt, subcall, link, size_bytes)
+            sent = _repetition(attempt, subcall, node, link, size_bytes)
         else:
             members.last_rid += 1
-            sent = _new_request(attempt, subcall, link, members.last_rid, size_bytes)
-        frames = self._frames(operation, subcall, link, sent)
+            sent = _new_request(attempt, subcall, node, link, members.last_rid, size_bytes)
+            if self._needs_room(operation, subcall, node, link):
+                sent = sent._replace(is_asking=True)
+        frames = self._frames(attempt, subcall, link, sent, now)
         if link.send_request(frames) is None:
             return False
         attempt.note_sent(subcall, sent, now)
@@ -841,12 +854,32 @@ class Session:
             members.renew_by(now + HURRIED_RENEW_S)
         return True
 
+    def _needs_room(self, operation: Operation, subcall: Subcall, node: str, link: Link) -> bool:
+        """Return whether the node must reserve memory before a new request may bring its body."""
+        if link.unreserved_bytes == math.inf:
+            return False
+        if subcall.body_at[0] == node or _reserved_by(subcall, node):
+            return False
+        if operation.node is not None:  # a piece of a large value
+            return operation.total_size() > link.unreserved_bytes
+
+        size_bytes = _large_bytes(operation, subcall.subset)
+        under_way_bytes = max(self._large_writes()[node], size_bytes)
+        return size_bytes > 0 and under_way_bytes > link.unreserved_bytes
+
     def _enter_window(self, node: str, size_bytes: int) -> bool:
         """Count a large write against the limit on bytes in flight to a node; False if reached.
 
         Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
         behind further bodies.
         """
+        under_way = self._large_writes()
+        has_room = under_way[node] < WINDOW_BYTES
+        under_way[node] += size_bytes if has_room else 0
+        return has_room
+
+    def _large_writes(self) -> Counter[str | None]:
+        """Return the size of the large writes under way to each node, counted once a step."""
         if self._windows is None:
             self._windows = Counter()
             for attempt in self._attempts.values():
@@ -854,9 +887,7 @@ class Session:
                     continue
                 for subcall in attempt.subcalls:
                     self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
-        has_room = self._windows[node] < WINDOW_BYTES
-        self._windows[node] += size_bytes if has_room else 0
-        return has_room
+        return self._windows
 
     def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
         """Reserve room for a small write in a slow link's congestion window; False if full."""
@@ -868,20 +899,27 @@ class Session:
         return has_room
 
     def _frames(
-        self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
+        self, attempt: Attempt, subcall: Subcall, link: Link, sent: Sent, now: float
     ) -> list[bytes]:
+        operation = attempt.operation
         asked, body = build_request(operation, subcall.subset)
         if self._speeds.suspects:
-            asked = self._without_files_if_slow(asked, link.node)
+            asked = self._without_files_if_slow(asked, sent.node)
         slow = Slow(sent.kept_ms) if sent.kept_ms else None
         kept_by, body_of = subcall.body_at
         if kept_by == sent.node and not subcall.rid:
             slow = Slow(sent.kept_ms, body_of, len(body))
             body = b""
+        elif sent.is_asking:
+            slow = Slow(asked_bytes=len(body), waited_ms=max(int((now - attempt.began) * 1000), 0))
+            body = b""
+        elif room_of := _reserved_by(subcall, sent.node):
+            slow = Slow(sent.kept_ms, room_of=room_of)
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
         head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
-        return encode_request(Request(*head, asked, body, subcall.prior, began_ms, slow))
+        to = sent.node, self.feed.founded
+        return encode_request(Request(*head, asked, body, to, subcall.prior, began_ms, slow))
 
     # --- the whole session ------------------------------------------------------------------------
 
@@ -917,17 +955,27 @@ def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
 
-def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_bytes: int) -> Sent:
+def _reserved_by(subcall: Subcall, node: str) -> int | None:
+    """Return the id of the request for which this node has reserved room, if it has."""
+    if subcall.room_at is None:
+        return None
+    reserved_at, rid = subcall.room_at
+    return rid if reserved_at == node else None
+
+
+def _new_request(
+    attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, size_bytes: int
+) -> Sent:
     is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
     kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
     deadline = attempt.deadline_for(subcall, kept_s)
     kept_ms = int((subcall.horizon - deadline) * 1000)
     if link.path.slack_s and not attempt.operation.is_write:
         deadline = max(deadline, link.pulse.quiet_at)  # a late read does no harm
-    return Sent(link.node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
+    return Sent(node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
 
 
-def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int) -> Sent:
+def _repetition(attempt: Attempt, subcall: Subcall, node: str, link: Link, size_bytes: int) -> Sent:
     """Return the id and the deadline with which to resend a request, as a `Sent` record.
 
     The deadline follows the call's, but never past the time at which the node forgets the request's
@@ -941,7 +989,15 @@ def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int)
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
     stamp = subcall.stamp + later_ms
     kept_ms = subcall.kept_ms - later_ms
-    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
+    return Sent(
+        node=node,
+        rid=subcall.rid,
+        link_epoch=link.epoch,
+        stamp=stamp,
+        kept_ms=kept_ms,
+        large_bytes=size_bytes,
+        is_asking=subcall.is_asking,
+    )
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:
@@ -953,8 +1009,8 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
 
 def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
-) -> Sequence[tuple[Link, KeyIndices]]:
-    """Return the connection to each node that owns some of the keys, with those keys' indices.
+) -> Sequence[tuple[str, Link, KeyIndices]]:
+    """Return each node that owns some of the keys, with its connection and those keys' indices.
 
     The result is empty if the call needs the full retry logic from the start: a connection is
     missing or slow, or the keys do not fit in one message.
@@ -962,12 +1018,13 @@ def _subsets_by_link(
     keys = operation.keys
     size_bytes = operation.total_size()
     if len(keys) == 1:
-        link = links.get(operation.node or router.owner_of(keys[0]) or "")
+        only = operation.node or router.owner_of(keys[0]) or ""
+        link = links.get(only)
         if link is None or link.offset_ms is None or type(operation) is MapOp:
             return ()
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
-        return ((link, _ONE),)
+        return ((only, link, _ONE),)
     if not keys or not fits_one_message(operation):
         return ()
     node = operation.node or router.sole_owner(keys)
@@ -980,7 +1037,7 @@ def _subsets_by_link(
             return ()
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
-        linked.append((link, tuple(subset)))
+        linked.append((owner or "", link, tuple(subset)))
     return linked
 
 

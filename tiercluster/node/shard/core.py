@@ -15,6 +15,7 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import (
     KINDS,
+    NO_CLIENT,
     ClusterInfo,
     Confirmed,
     Fields,
@@ -32,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK
+from tiercluster.cluster.protocol.node_status import AWAITS_DISK, HANDOFF_STUCK_S
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -264,6 +265,15 @@ class ShardCore:
 
     # --- requests ---------------------------------------------------------------------------------
 
+    def is_deferred(self, identity: bytes, rid: int) -> bool:
+        """Return whether the answer to this request waits, such as for a disk or a replica."""
+        return (identity, rid) in self._replies.deferred
+
+    def pause_disk_reads(self, *, is_paused: bool) -> None:
+        """Stop or resume reading entries from the disk, for as long as answers have no room."""
+        self.engine.cold_queue.pause_reads(is_paused=is_paused)
+        self.has_work = True
+
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
         kind = request.kind
         deadline = request.deadline_ms / 1000
@@ -271,7 +281,8 @@ class ShardCore:
         keys = keys_of(request) if is_data else ()
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
         if is_data:
-            self._beats.note_request(now)
+            if request.client != NO_CLIENT:  # the members' background work goes on while all idle
+                self._beats.note_request(now)
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
                 self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
                 origin.counted_at = now
@@ -534,12 +545,21 @@ class ShardCore:
             case LeaseState.MINORITY:
                 return False, "it is in a minority"
             case LeaseState.HELD:
-                is_complete = self._ownership.is_handoff_complete
-                return True, "lease held" if is_complete else "lease held, in handoff"
+                handoff_s = self._ownership.handoff_s(now)
+                if handoff_s is None:
+                    return True, "lease held"
+                if handoff_s < HANDOFF_STUCK_S:
+                    return True, "lease held, in handoff"
+                return True, "lease held, but its handoff is stuck"
 
     def _serving_report(self, now: float) -> ServingChanged:
         is_in_minority = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
-        return ServingChanged(*self.serving_state(now), self.view.version, is_in_minority)
+        return ServingChanged(
+            *self.serving_state(now),
+            map_version=self.view.version,
+            is_in_minority=is_in_minority,
+            handoff_s=self._ownership.handoff_s(now),
+        )
 
     def status(self, now: float) -> Result:
         """Return the answer to a STATUS request."""

@@ -20,11 +20,13 @@ from tiercluster.cluster.protocol.last_copies import costly_values
 from tiercluster.cluster.protocol.node_status import (
     AWAITS_DISK,
     CANNOT_VOTE,
+    HANDOFF_STUCK_S,
     NodeStatus,
     TierReport,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
+from tiercluster.node.memory_budget import MemoryShortage
 from tiercluster.tiermap import (
     ON_ETCD,
     AdminState,
@@ -70,6 +72,7 @@ class FindingKind(StrEnum):
     NODE_DOWN = auto()
     SILENT = auto()
     DISK_STUCK = auto()
+    HANDOFF_STUCK = auto()
     NO_VOTE = auto()
     TIER_DOWN = auto()
     TIER_FAILING = auto()
@@ -77,6 +80,7 @@ class FindingKind(StrEnum):
     TOO_FAR = auto()
     NOT_JOINED = auto()
     NOT_SERVING = auto()
+    HANDOFF = auto()
     NO_TIER = auto()
     SYNCING = auto()
     OTHER_VERSION = auto()
@@ -95,6 +99,7 @@ class FindingKind(StrEnum):
     VOTERS_CHANGING = auto()
     VOTERS_GROWING = auto()
     INDEX_TOO_LARGE = auto()
+    MEMORY_LIMIT = auto()
     OLD_CREDENTIALS = auto()
     STOPPING = auto()
     DRAINING = auto()
@@ -138,6 +143,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}"),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}"),
     FindingKind.DISK_STUCK: Rule(Level.FAILURE, "disk of {}"),
+    FindingKind.HANDOFF_STUCK: Rule(Level.FAILURE, "node {}"),
     FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}"),
     FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}"),
     FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}"),
@@ -145,6 +151,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", is_awaited=False),
     FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}"),
     FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}"),
+    FindingKind.HANDOFF: Rule(Level.WARNING, "node {}"),
     FindingKind.NO_TIER: Rule(Level.WARNING, "node {}"),
     FindingKind.SYNCING: Rule(Level.WARNING, "node {}"),
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
@@ -163,6 +170,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}"),
     FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters"),
     FindingKind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", is_awaited=False),
+    FindingKind.MEMORY_LIMIT: Rule(Level.WARNING, "memory of {}", is_awaited=False),
     # A rolling restart is one way to reload them.
     FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, "credentials of {}", is_awaited=False),
     FindingKind.STOPPING: Rule(Level.NOTE, "node {}"),
@@ -930,6 +938,25 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
         yield Finding(
             FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
         )
+    elif status.handoff_s is not None:
+        yield _of_handoff(node, status.handoff_s)
+
+
+def _of_handoff(node: str, handoff_s: float) -> Finding:
+    """Build the finding of a node that refuses the keys which it is taking over."""
+    if handoff_s < HANDOFF_STUCK_S:
+        text = f"{node} is taking over keys, and is not serving them yet"
+        return Finding(FindingKind.HANDOFF, node, text, _HOLD_ON)
+
+    text = (
+        f"{node} is stuck taking over keys, so calls for them fail: the voters have not confirmed "
+        "that the previous owner has stopped"
+    )
+    advice = (
+        "check that all members can reach the voters and have the same map version; if so, "
+        "restart the voters one at a time, and report a bug"
+    )
+    return Finding(FindingKind.HANDOFF_STUCK, node, text, advice)
 
 
 def _cut_off(tier_map: TierMap, node: str, status: NodeStatus) -> str:
@@ -988,6 +1015,8 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
     if stale := status.count("copies_stale"):
         text = f"{node} found {stale} replicas older than the owner's entry; this is a bug"
         yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
+    if shortage := MemoryShortage.from_counters(status.counters):
+        yield Finding(FindingKind.MEMORY_LIMIT, node, shortage.describe(node), shortage.advice)
     if excess := status.count("index_excess_bytes"):
         text = (
             f"the disk index of {node} needs {short_size(excess)} more memory than hot and warm "
