@@ -76,7 +76,8 @@ def file(tmp_path: Path) -> Path:
 
 
 def counts(done: Imported) -> dict[str, int]:
-    return {fate.value: count for fate in imports.Fate if (count := getattr(done, fate))}
+    all_counts = {outcome.value: getattr(done, outcome) for outcome in imports.Outcome}
+    return {name: count for name, count in all_counts.items() if count}
 
 
 def moved(source: Client, target: Client, file: Path, **options: Any) -> dict[str, int]:
@@ -137,7 +138,7 @@ def test_a_value_keeps_its_cost_and_persistence(source: Client, target: Client, 
     source.set("costly", "x", cost=30, persist=False)
     source.set("kept", {"a": [1.5]}, persist=True)
     moved(source, target, file)
-    read = exports._Read(api_of(target).space.encode_keys(["cheap", "costly", "kept"]))  # noqa: SLF001 - no other read has the cost
+    read = exports._ExportRead(api_of(target).space.encode_keys(["cheap", "costly", "kept"]))  # noqa: SLF001 - no other read has the cost
     runner_of(target)(one for one in [read])
     found = [read.retention(at) for at in range(3)]
     assert [cost_flags(one.cost_s) for one in found] == [0, cost_flags(30), 0]
@@ -247,7 +248,12 @@ def test_a_value_that_is_stored_during_the_import_stays(
     if was_dead:
         target.set("key", "dead", tags=["t"])
         target.invalidate_tag("t")
-    with patch.object(imports.Import, "_admit", lambda *_: target.set("key", "newer")):
+
+    # This step runs after the import has found the key to be free, and before it writes.
+    def store_a_newer_value(*_: object) -> None:
+        target.set("key", "newer")
+
+    with patch.object(imports.Importer, "_refuse_or_sign_pickle", store_a_newer_value):
         assert moved(source, target, file) == {"present": 1}
     assert target.get("key") == "newer"
 
@@ -274,14 +280,14 @@ def test_a_result_is_stored_by_the_same_write_as_its_record(
     source: Client, target: Client, file: Path, size: int
 ) -> None:
     def interrupted(*arguments: Any) -> Any:
-        yield from add_values(*arguments)
+        yield from store_values(*arguments)
         raise KeyboardInterrupt
 
-    add_values = imports.Import._add_values  # noqa: SLF001
+    store_values = imports.Importer._store_values  # noqa: SLF001
     source.cached(tags=["t"])(lambda count: bytes(count))(size)
     source.set("without a record", 1)
     for _ in ("absent", "invalidated"):
-        interruption = patch.object(imports.Import, "_add_values", interrupted)
+        interruption = patch.object(imports.Importer, "_store_values", interrupted)
         with interruption, pytest.raises(KeyboardInterrupt):
             moved(source, target, file)
         assert [function.results for function in target.functions()] == [1]
@@ -291,8 +297,9 @@ def test_a_result_is_stored_by_the_same_write_as_its_record(
 
 def test_the_records_of_one_write_are_limited() -> None:
     record = Mock(value=bytes(MAX_ATTACHED_BYTES // 2 - 1))
-    writes = imports._in_writes([(Mock(record=record), b"")] * 5)  # noqa: SLF001
-    assert [len(values) for _, values in writes] == [2, 2, 1]
+    value = Mock(item=Mock(record=record))  # two of these records fit into one write
+    writes = imports._group_into_writes([value] * 5)  # noqa: SLF001
+    assert [len(write.values) for write in writes] == [2, 2, 1]
 
 
 @pytest.mark.slow
@@ -360,7 +367,7 @@ def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: P
     source, target = connect(0, hmac_key=SECRET), connect(1, hmac_key=SECRET)
     source.cached(boxed)(10_000)
     export_archive(source, file)
-    with container.opened(file) as archive:
+    with container.open_archive(file) as archive:
         [(batch, _)] = archive.batches()
     [entry] = batch.entries
     data = entry.value
@@ -395,7 +402,7 @@ def test_a_cut_or_a_changed_byte_anywhere_is_refused_or_changes_nothing(
 ) -> None:
     def content() -> list[tuple[Batch, int]] | None:
         try:
-            with container.opened(file) as archive:
+            with container.open_archive(file) as archive:
                 return [*archive.batches()]
         except ArchiveError:
             return None
@@ -476,7 +483,7 @@ def test_a_cut_after_a_value_that_is_an_archive_is_refused(target: Client, file:
 
 def test_a_file_that_changes_after_its_check_is_refused(file: Path) -> None:
     write(file, Batch(b"", (GOOD,), ()))
-    with container.opened(file) as archive:
+    with container.open_archive(file) as archive:
         os.truncate(file, 100)
         with pytest.raises(ArchiveError, match="it was changed"):
             archive.read(0, 10)

@@ -18,7 +18,7 @@ from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.archives import container
 from tiercluster.client.archives.exports import export_archive
-from tiercluster.client.archives.imports import Import, Imported
+from tiercluster.client.archives.imports import Imported, Importer
 from tiercluster.client.archives.remote import is_url
 from tiercluster.common.units import short_size
 from tiercluster.common.urls import redact
@@ -148,13 +148,15 @@ def import_(
     """
     with (
         progress_bar() as bar,
-        container.opened(file, bar.show_fraction) as archive,
+        container.open_archive(file, bar.show_fraction) as archive,
         open_client(invocation_of(ctx, creates=True), "", timeout) as client,
     ):
         assert isinstance(client, Client)
         with _as_usage_error():
-            work = Import(client, archive, into, trust_pickles, bar.show_fraction)
-        done = work.all()
+            importer = Importer(
+                client, archive, into=into, trust_pickles=trust_pickles, progress=bar.show_fraction
+            )
+        done = importer.run()
     if as_json:
         print_json({**asdict(done), "refused": done.refused})
     _print_counts(done)

@@ -1,13 +1,12 @@
-"""The file of an archive: a ZIP file without compression, whose members have checksums.
+"""Reads and writes archives of cached values, which are uncompressed ZIP files.
 
     0.cbor, 1.cbor, ...   each a `Batch`: entries of one namespace, with their values up to 8 MiB
     0.bin, 1.bin, ...     each one larger value
     tiercluster.json      the versions of the formats, and the number of batches
 
-Values are the bytes that a cache stores, and are never decoded here. A reader treats the file as
-hostile: it extracts nothing, finds members only by these names, and limits each read.
-
-The reasons: docs/design/local-store.md#archives.
+Values are the bytes that a cache stores, and are never decoded here. The reader treats the file as
+untrusted: it extracts nothing, looks members up only by these names, and limits the size of each
+read. docs/design/local-store.md#archives explains the design.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO, Annotated, Final
+from typing import IO, Annotated, Final, NamedTuple
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
@@ -50,17 +49,23 @@ VERSIONS: Final = {"archive": 1, "values": FORMATS["values"]}
 VALUE_ENCODINGS: Final = frozenset(map(int, Encoding)) - {ENVELOPE, MANIFEST}
 MAX_ENTRIES: Final = 1000  # per batch; the same limit applies to notes
 BATCH_BYTES: Final = MAX_VALUE_BYTES  # a batch ends with the entry that reaches this
-MAX_READ_BYTES: Final = 32 * 2**20  # at once: a batch, or the directory of the ZIP file
+MAX_READ_BYTES: Final = 32 * 2**20  # limits a batch, and the directory of the ZIP file
 MAX_MEMBERS: Final = 250_000  # so that the ZIP directory fits into MAX_READ_BYTES
 
-_DESCRIPTION = "tiercluster.json"
-_LOCAL_HEADER = struct.Struct("<26xHH")  # ends with the sizes of its name and its extra field
-# The header of the first member: no compression, one of these names, and the extra field of ZIP64.
-# It tells an archive from other files even if the rest is damaged.
-_START = re.compile(rb"PK\x03\x04.{4}\0\0.{20}(0\.cbor|0\.bin|tiercluster\.json)\x01\0", re.DOTALL)
-_START_BYTES = 64
+_DESCRIPTION_FILE = "tiercluster.json"
+
+# The fixed part of a ZIP member's header ends with the sizes of its name and its extra field.
+_MEMBER_HEADER = struct.Struct("<26xHH")
+
+# The header of the first member: no compression, one of our names, and the extra field of ZIP64.
+# This distinguishes an archive from other files even if the rest of it is damaged.
+_ARCHIVE_START = re.compile(
+    rb"PK\x03\x04.{4}\0\0.{20}(0\.cbor|0\.bin|tiercluster\.json)\x01\0", re.DOTALL
+)
+_ARCHIVE_START_BYTES = 64
+
 # What `zipfile`, `json` and the codec raise for bytes that they cannot read.
-_DAMAGE = (
+_PARSING_ERRORS = (
     zipfile.BadZipFile,
     struct.error,
     ValueError,
@@ -71,28 +76,28 @@ _DAMAGE = (
     OSError,
 )
 
-Progress = Callable[[str, float], object]  # gets a stage, and the fraction of it that is done
+Progress = Callable[[str, float], object]  # receives a stage's name, and the fraction done
 
 
 def ignore_progress(stage: str, fraction: float) -> None:
     pass
 
 
-# --- what it holds --------------------------------------------------------------------------------
+# --- the contents of an archive -------------------------------------------------------------------
 
 
-def _require(is_true: object, what: str) -> None:
-    if not is_true:
-        raise ValueError(what)
+def _require(condition: object, problem: str) -> None:
+    if not condition:
+        raise ValueError(problem)
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What decides how long a cache keeps an entry.
+    """The properties that decide how long a cache keeps an entry.
 
     Attributes:
         read_at: The Unix time at which the entry was exported.
-        ttl_s: The time to live that was left then; None for no expiry.
+        ttl_s: The time to live that was left at that time; None if the entry never expires.
         cost_s: How long the value took to compute.
         is_persistent: Whether the value survives a crash.
     """
@@ -103,13 +108,19 @@ class Retention:
     is_persistent: bool
 
     @property
-    def left_s(self) -> float | None:
-        """The TTL now. A clock that is behind the exporter's does not extend it."""
-        return None if self.ttl_s is None else self.ttl_s - max(time.time() - self.read_at, 0.0)
+    def remaining_ttl_s(self) -> float | None:
+        """The time to live that is left now, which is negative once the entry has expired."""
+        if self.ttl_s is None:
+            return None
+
+        # If our clock is behind the exporter's, that must not extend the TTL.
+        age_s = max(time.time() - self.read_at, 0.0)
+        return self.ttl_s - age_s
 
     @property
     def is_expired(self) -> bool:
-        return (left_s := self.left_s) is not None and left_s <= 0
+        remaining_s = self.remaining_ttl_s
+        return remaining_s is not None and remaining_s <= 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,10 +129,12 @@ class Entry:
 
     Attributes:
         value: The value's bytes, or the number of the ZIP member that holds them.
-        keeps_cost: The exact computing time was stored with the value, and is stored again.
-        tags: The ids of the tags. Their tokens would mean nothing in another cache.
+        keeps_cost: Whether the exact computing time was stored with the value, so that an import
+            should store it too.
+        tags: The IDs of the value's tags, without their tokens, which are specific to one cache.
         trace: The inputs that a cached function read while it computed the value.
-        record: The packed `Record` of a cached function's result; empty for another value.
+        record: The serialized `Record` that describes a cached function's result. It is empty for
+            other values.
     """
 
     key: Annotated[bytes, Size(MAX_KEY_BYTES, least=1)]
@@ -154,90 +167,124 @@ class Batch:
     entries: Annotated[tuple[Entry, ...], Size(MAX_ENTRIES)]
     notes: Annotated[tuple[Note, ...], Size(MAX_ENTRIES)]
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise ValueError for contents that are well typed but invalid, such as a repeated key."""
-        _require(not self.namespace.startswith(b"\0"), "an internal namespace")
-        _require(len({entry.key for entry in self.entries}) == len(self.entries), "a repeated key")
+        is_internal_namespace = self.namespace.startswith(b"\0")
+        _require(not is_internal_namespace, "an internal namespace")
+
+        distinct_keys = {entry.key for entry in self.entries}
+        _require(len(distinct_keys) == len(self.entries), "a repeated key")
+
         for entry in self.entries:
             _require(entry.encoding in VALUE_ENCODINGS, "an unknown encoding")
-            _require(not entry.record or parse_entry(Record, entry.record), "an invalid record")
+            if entry.record:
+                _require(parse_entry(Record, entry.record), "an invalid record")
+
         for note in self.notes:
             _require(entry_keys.NOTE_NAME.fullmatch(note.name), "an invalid note")
+
+
+class SizedBatch(NamedTuple):
+    """A batch that was read from an archive, with the number of bytes that it takes in the file."""
+
+    batch: Batch
+    size_bytes: int
 
 
 # --- writing --------------------------------------------------------------------------------------
 
 
-def created(
+def create_archive(
     path: str | os.PathLike[str], progress: Progress = ignore_progress
 ) -> AbstractContextManager[Writer]:
-    """Write an archive, which replaces the file at a path or URL if the block ends without error.
+    """Return a context manager for writing an archive to a path or URL.
+
+    An existing archive is replaced only if the ``with`` block ends without an error.
 
     Raises:
-        ArchiveError: The archive cannot be written, the existing file is of another kind, or that
-            file has values and the new archive has none.
+        ArchiveError: The archive cannot be written, or it would replace a file that is not an
+            archive, or it is empty and would replace an archive that has values.
     """
-    return _created_at_url(str(path), progress) if is_url(path) else _created_at_path(path)
+    if is_url(path):
+        return _create_remote_archive(str(path), progress)
+    return _create_local_archive(path)
 
 
 @contextmanager
-def _created_at_url(url: str, progress: Progress) -> Iterator[Writer]:
+def _create_remote_archive(url: str, progress: Progress) -> Iterator[Writer]:
+    """Write an archive to a local temporary file, and upload it to ``url`` once it is complete."""
     remote = RemoteFile(url)
-    if url.endswith("/"):  # fsspec would drop the slash, and write a file of the folder's name
+    if url.endswith("/"):  # fsspec would drop the slash, and write a file with the folder's name
         raise remote.folder_error()
-    old_start = remote.read_start(_START_BYTES)
-    _check_start(remote.name, old_start)
-    with _scratch_file() as file:
-        with _writing(file) as writer:
+
+    existing_header = remote.read_start(_ARCHIVE_START_BYTES)
+    _refuse_to_replace_other_file(remote.name, existing_header)
+
+    with _temporary_file() as file:
+        with _open_writer(file) as writer:
             yield writer
-        if old_start and not writer.has_entries:
-            with _downloaded(remote, progress) as old:
-                _check_has_no_entries(remote.name, old)
+
+        if existing_header and not writer.has_entries:
+            with _download(remote, progress) as existing_file:
+                _refuse_to_replace_values_with_nothing(remote.name, existing_file)
+
         remote.replace_with(file, partial(progress, "uploading"))
 
 
 @contextmanager
-def _created_at_path(path: str | os.PathLike[str]) -> Iterator[Writer]:
+def _create_local_archive(path: str | os.PathLike[str]) -> Iterator[Writer]:
+    """Write an archive to a temporary file, and rename it to ``path`` once it is complete."""
     target = Path(os.path.realpath(os.path.expanduser(path)))
-    beside = target.with_name(temporary_name())
+    temporary = target.with_name(temporary_name())
     try:
         if target.exists():
-            _check_replaceable(path, target)
-        with open(beside, "xb") as file:
-            with suppress(FileNotFoundError):
-                system.fchmod(file.fileno(), target.stat().st_mode & 0o777)
-            with _writing(file) as writer:
+            _check_is_replaceable(path, target)
+
+        with open(temporary, "xb") as file:
+            _copy_permissions_if_exists(target, file)
+            with _open_writer(file) as writer:
                 yield writer
             sync_file(file.fileno())
+
         if not writer.has_entries and target.exists():
-            with _LimitedFile(io.FileIO(target)) as old:
-                _check_has_no_entries(path, old)
-        os.replace(beside, target)
+            with _LimitedFile(io.FileIO(target)) as existing_file:
+                _refuse_to_replace_values_with_nothing(path, existing_file)
+
+        os.replace(temporary, target)
         sync_directory(target.parent)
-    except TierclusterError:  # some are OSErrors, too
+    except TierclusterError:  # some of these are also OSErrors, but must not be reworded
         raise
     except OSError as error:
         raise ArchiveError(f"cannot write {path}: {error.strerror or error}") from error
     finally:
-        with suppress(OSError):
-            beside.unlink()
+        with suppress(OSError):  # after a successful rename, it no longer exists
+            temporary.unlink()
+
+
+def _copy_permissions_if_exists(source: Path, file: IO[bytes]) -> None:
+    with suppress(FileNotFoundError):
+        system.fchmod(file.fileno(), source.stat().st_mode & 0o777)
 
 
 @contextmanager
-def _writing(file: IO[bytes]) -> Iterator[Writer]:
-    with zipfile.ZipFile(file, "w") as members:
-        writer = Writer(members)
+def _open_writer(file: IO[bytes]) -> Iterator[Writer]:
+    with zipfile.ZipFile(file, "w") as zip_file:
+        writer = Writer(zip_file)
         yield writer
         writer.finish()
 
 
 @contextmanager
-def _scratch_file() -> Iterator[IO[bytes]]:
-    """Open a temporary file without a name, which not even a killed process leaves behind."""
+def _temporary_file() -> Iterator[IO[bytes]]:
+    """Open a temporary file that has no name, so that not even a killed process leaves it behind.
+
+    Raises:
+        ArchiveError: The file cannot be created or written, for example because the disk is full.
+    """
     try:
         with tempfile.TemporaryFile() as file:
             yield file
-    except TierclusterError:  # some are OSErrors, too
+    except TierclusterError:  # some of these are also OSErrors, but must not be reworded
         raise
     except OSError as error:
         raise ArchiveError(
@@ -246,28 +293,32 @@ def _scratch_file() -> Iterator[IO[bytes]]:
         ) from error
 
 
-def _check_replaceable(path: str | os.PathLike[str], target: Path) -> None:
-    if not target.is_file():
+def _check_is_replaceable(path: str | os.PathLike[str], resolved_path: Path) -> None:
+    """Raise ArchiveError unless an existing path is an archive or an empty file."""
+    if not resolved_path.is_file():
         raise ArchiveError(f"{path} is not a regular file: name one, such as results.zip")
-    with open(target, "rb") as file:
-        _check_start(path, file.read(_START_BYTES))
+    with open(resolved_path, "rb") as file:
+        _refuse_to_replace_other_file(path, file.read(_ARCHIVE_START_BYTES))
 
 
-def _check_start(path: str | os.PathLike[str], start: bytes) -> None:
-    """Refuse to replace a file whose first bytes are not those of an archive."""
-    if start and not _START.match(start):
+def _refuse_to_replace_other_file(path: str | os.PathLike[str], first_bytes: bytes) -> None:
+    """Raise ArchiveError if a file is not empty, and does not begin like an archive."""
+    if first_bytes and not _ARCHIVE_START.match(first_bytes):
         raise ArchiveError(
             f"{path} exists and is no archive of tiercluster: name another file, or delete it"
         )
 
 
-def _check_has_no_entries(path: str | os.PathLike[str], file: _LimitedFile) -> None:
-    """Refuse to replace an intact archive that has values by an empty archive."""
+def _refuse_to_replace_values_with_nothing(
+    path: str | os.PathLike[str], existing_file: _LimitedFile
+) -> None:
+    """Raise ArchiveError if an empty export would overwrite an intact archive that has values."""
     try:
-        archive = Archive(path, file, ignore_progress)
+        archive = Archive(path, existing_file, ignore_progress)
     except ArchiveError:
-        return
-    if any(batch.entries for batch, _ in archive.batches()):
+        return  # a damaged archive may be replaced
+
+    if any(batch.entries for batch, _size_bytes in archive.batches()):
         raise ArchiveError(
             f"there are no values to export, and {path} has some: check that you have named "
             "the right cache and namespace, or delete the file"
@@ -277,63 +328,82 @@ def _check_has_no_entries(path: str | os.PathLike[str], file: _LimitedFile) -> N
 class Writer:
     """Writes exported values and bookkeeping entries into a ZIP archive, grouped in batches."""
 
-    def __init__(self, members: zipfile.ZipFile) -> None:
-        self._members = members
-        self._batches = self._large_values = self._size_bytes = 0
+    def __init__(self, zip_file: zipfile.ZipFile) -> None:
+        self._zip_file = zip_file
+        self._batch_count = 0
+        self._large_value_count = 0
+        self.has_entries = False
+
+        # The batch that is being collected.
         self._namespace = b""
         self._entries: list[Entry] = []
         self._notes: list[Note] = []
-        self.has_entries = False
+        self._batch_bytes = 0
 
     def add_entry(self, namespace: bytes, entry: Entry) -> None:
-        inline = entry.value if isinstance(entry.value, bytes) else b""
-        self._make_room(namespace, inline, entry.key, entry.trace, entry.record, *entry.tags)
+        """Add a key with its value and metadata to the current batch, or to a new one."""
+        self._start_new_batch_if_needed(namespace)
         self._entries.append(entry)
         self.has_entries = True
 
-    def add_note(self, namespace: bytes, note: Note) -> None:
-        self._make_room(namespace, note.value)
-        self._notes.append(note)
+        self._batch_bytes += len(entry.key) + len(entry.trace) + len(entry.record)
+        self._batch_bytes += sum(len(tag) for tag in entry.tags)
+        if isinstance(entry.value, bytes):  # a large value is in a ZIP member of its own
+            self._batch_bytes += len(entry.value)
 
-    def add_large(self, pieces: Iterable[Buffer]) -> int:
+    def add_note(self, namespace: bytes, note: Note) -> None:
+        self._start_new_batch_if_needed(namespace)
+        self._notes.append(note)
+        self._batch_bytes += len(note.value)
+
+    def add_large_value(self, chunks: Iterable[Buffer]) -> int:
         """Write a large value as its own ZIP member, and return the number for `Entry.value`.
 
-        If iterating over ``pieces`` raises, the partial member stays in the file, unused.
+        If iterating over ``chunks`` raises, the partial member stays in the file, unused.
         """
-        number = self._large_values
-        self._large_values += 1
-        self._write(f"{number}.bin", pieces)
+        number = self._large_value_count
+        self._large_value_count += 1
+        self._write_member(f"{number}.bin", chunks)
         return number
 
     def finish(self) -> None:
-        self._end_batch()
-        self._write(_DESCRIPTION, [json.dumps({**VERSIONS, "batches": self._batches}).encode()])
+        """Write the last batch, and the description that completes the archive."""
+        self._flush_batch()
+        description = {**VERSIONS, "batches": self._batch_count}
+        self._write_member(_DESCRIPTION_FILE, [json.dumps(description).encode()])
 
-    def _make_room(self, namespace: bytes, *contents: bytes) -> None:
-        count = len(self._entries) + len(self._notes)
-        if namespace != self._namespace or count >= MAX_ENTRIES or self._size_bytes >= BATCH_BYTES:
-            self._end_batch()
+    def _start_new_batch_if_needed(self, namespace: bytes) -> None:
+        """Write out the current batch if it is full, or belongs to another namespace."""
+        item_count = len(self._entries) + len(self._notes)
+        is_full = item_count >= MAX_ENTRIES or self._batch_bytes >= BATCH_BYTES
+        if is_full or namespace != self._namespace:
+            self._flush_batch()
         self._namespace = namespace
-        self._size_bytes += sum(map(len, contents))
 
-    def _end_batch(self) -> None:
+    def _flush_batch(self) -> None:
+        """Write the collected entries and notes, if any, as one ZIP member, and start afresh."""
         if self._entries or self._notes:
             batch = Batch(self._namespace, tuple(self._entries), tuple(self._notes))
-            self._write(f"{self._batches}.cbor", [codec.dumps(codec.to_plain(batch))])
-            self._batches += 1
+            data = codec.dumps(codec.to_plain(batch))
+            self._write_member(f"{self._batch_count}.cbor", [data])
+            self._batch_count += 1
+
         self._entries = []
         self._notes = []
-        self._size_bytes = 0
+        self._batch_bytes = 0
 
-    def _write(self, name: str, pieces: Iterable[Buffer]) -> None:
-        if len(self._members.infolist()) >= MAX_MEMBERS:
+    def _write_member(self, name: str, chunks: Iterable[Buffer]) -> None:
+        """Add a file with the given contents to the ZIP archive."""
+        if len(self._zip_file.infolist()) >= MAX_MEMBERS:
             raise ArchiveError(
                 f"an archive holds at most {MAX_MEMBERS:,} large values and batches of small ones: "
                 "export fewer functions or namespaces at a time"
             )
-        with self._members.open(name, "w", force_zip64=True) as member:
-            for piece in pieces:
-                member.write(piece)
+
+        # The size is not known in advance, and may exceed what plain ZIP can describe.
+        with self._zip_file.open(name, "w", force_zip64=True) as member:
+            for chunk in chunks:
+                member.write(chunk)
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -343,12 +413,21 @@ class _LimitedFile(io.BufferedReader):
     """A file that refuses huge reads: `zipfile` trusts the size that a ZIP directory claims."""
 
     def read(self, size: int | None = -1, /) -> bytes:
-        _require((size or 0) <= MAX_READ_BYTES, "it has too many members")
+        _require(size is None or size <= MAX_READ_BYTES, "it has too many members")
         return super().read(size)
 
 
+class _FileState(NamedTuple):
+    """The attributes of a file that reveal whether it has been modified."""
+
+    size_bytes: int
+    modified_at_ns: int
+
+
 @contextmanager
-def opened(path: str | os.PathLike[str], progress: Progress = ignore_progress) -> Iterator[Archive]:
+def open_archive(
+    path: str | os.PathLike[str], progress: Progress = ignore_progress
+) -> Iterator[Archive]:
     """Open the archive at a path or URL, and verify the checksum of every value.
 
     Raises:
@@ -356,25 +435,33 @@ def opened(path: str | os.PathLike[str], progress: Progress = ignore_progress) -
     """
     if is_url(path):
         remote = RemoteFile(str(path))
-        with _downloaded(remote, progress) as file:
+        with _download(remote, progress) as file:
             yield Archive(remote.name, file, progress)
-        return
+    else:
+        with _open_regular_file(path) as file:
+            yield Archive(path, file, progress)
+
+
+def _open_regular_file(path: str | os.PathLike[str]) -> _LimitedFile:
+    """Open a local file for reading. Raise ArchiveError if that fails, or it is a special file."""
+    expanded_path = os.path.expanduser(path)
     try:
-        if not stat.S_ISREG(os.stat(os.path.expanduser(path)).st_mode):
+        # Check before opening, because opening a named pipe would block.
+        if not stat.S_ISREG(os.stat(expanded_path).st_mode):
             raise ArchiveError(f"{path} is not a regular file: name one that an export has written")
-        file = _LimitedFile(io.FileIO(os.path.expanduser(path)))
+        return _LimitedFile(io.FileIO(expanded_path))
     except OSError as error:
         raise ArchiveError(f"cannot read {path}: {error.strerror}") from error
-    with file:
-        yield Archive(path, file, progress)
 
 
-def _downloaded(remote: RemoteFile, progress: Progress) -> _LimitedFile:
+def _download(remote: RemoteFile, progress: Progress) -> _LimitedFile:
     """Return a temporary copy of the remote file, which disappears when it is closed."""
-    with _scratch_file() as file:
-        for chunk in remote.chunks(partial(progress, "downloading")):
+    with _temporary_file() as file:
+        for chunk in remote.read_chunks(partial(progress, "downloading")):
             file.write(chunk)
         file.flush()
+
+        # A duplicate descriptor keeps the nameless file alive after this block.
         return _LimitedFile(io.FileIO(os.dup(file.fileno())))
 
 
@@ -383,118 +470,146 @@ class Archive:
 
     Attributes:
         namespaces: The namespaces of its entries and notes.
+        size_bytes: The size of the file.
     """
 
     def __init__(
         self, path: str | os.PathLike[str], file: _LimitedFile, progress: Progress
     ) -> None:
+        """Read and verify the whole archive. Raise ArchiveError if any part of it is invalid."""
         self._path = path
         self._file = file
         self._progress = progress
-        self._stamp = self._current_stamp()
-        self.size_bytes = self._stamp[0]
+        self._initial_state = self._read_file_state()
+        self.size_bytes = self._initial_state.size_bytes
+
+        # These are filled in as the batches are verified.
         self.namespaces: set[bytes] = set()
         self._large_values: dict[int, LargeValue] = {}
-        self._checked_bytes = 0
-        with self._refusing("is damaged, cut off, or no archive of tiercluster"):
-            self._members = zipfile.ZipFile(file)
-            self._check_directory()
-            self._batches = self._read_description()
-            for number in range(self._batches):
-                self._check_batch(number)
+        self._verified_bytes = 0
 
-    def batches(self) -> Iterator[tuple[Batch, int]]:
-        """Yield each batch, with the number of bytes that it takes in the file."""
-        for number in range(self._batches):
-            with self._still_intact():
-                found = self._batch(number)
-            yield found
+        with self._translating_errors("is damaged, cut off, or no archive of tiercluster"):
+            self._zip_file = zipfile.ZipFile(file)
+            self._verify_zip_directory()
+            self._batch_count = self._read_batch_count()
+            for number in range(self._batch_count):
+                self._verify_batch(number)
+
+    def batches(self) -> Iterator[SizedBatch]:
+        """Read the batches from the file, one at a time."""
+        for number in range(self._batch_count):
+            with self._ensuring_file_is_unchanged():
+                sized_batch = self._read_batch(number)
+            yield sized_batch
 
     def value_of(self, entry: Entry) -> bytes | LargeValue:
-        return entry.value if isinstance(entry.value, bytes) else self._large_values[entry.value]
+        """Return an entry's bytes, or for a large value an object that reads them on demand."""
+        if isinstance(entry.value, bytes):
+            return entry.value
+        return self._large_values[entry.value]
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """Return a range of the archive file's bytes. This is thread-safe."""
-        with self._still_intact():
+        with self._ensuring_file_is_unchanged():
             return system.pread(self._file.fileno(), size_bytes, offset)
 
     @contextmanager
-    def _refusing(self, what: str) -> Iterator[None]:
+    def _translating_errors(self, problem: str) -> Iterator[None]:
+        """Turn a failure to read or parse the file into an ArchiveError that states ``problem``."""
         try:
             yield
-        except _DAMAGE as error:
-            raise ArchiveError(f"{self._path} {what} ({error}): copy or export it again") from error
+        except _PARSING_ERRORS as error:
+            message = f"{self._path} {problem} ({error}): copy or export it again"
+            raise ArchiveError(message) from error
 
     @contextmanager
-    def _still_intact(self) -> Iterator[None]:
-        """Raise ArchiveError if the block fails to read, or the file changed since its check."""
-        with self._refusing("has become unreadable during the import"):
+    def _ensuring_file_is_unchanged(self) -> Iterator[None]:
+        """Raise ArchiveError if the block fails to read, or the file has changed since opening."""
+        with self._translating_errors("has become unreadable during the import"):
             yield
-            _require(self._current_stamp() == self._stamp, "it was changed")
+            _require(self._read_file_state() == self._initial_state, "it was changed")
 
-    def _current_stamp(self) -> tuple[int, int]:
+    def _read_file_state(self) -> _FileState:
         status = os.fstat(self._file.fileno())
-        return status.st_size, status.st_mtime_ns
+        return _FileState(size_bytes=status.st_size, modified_at_ns=status.st_mtime_ns)
 
-    def _check_directory(self) -> None:
-        """Reject compressed or overlapping ZIP members, which could expand to any size."""
-        members = self._members.infolist()
+    def _verify_zip_directory(self) -> None:
+        """Reject ZIP files that could expand to any size (ZIP bombs), or that are cut off."""
+        members = self._zip_file.infolist()
         _require(all(info.compress_type == zipfile.ZIP_STORED for info in members), "compression")
         _require(all(info.compress_size == info.file_size for info in members), "wrong sizes")
-        _require(sum(info.file_size for info in members) <= self.size_bytes, "wrong sizes")
-        # If the file is cut off after a value that is an archive itself, `zipfile` finds that one.
+
+        # Members can only add up to more than the whole file if they overlap.
+        total_bytes = sum(info.file_size for info in members)
+        _require(total_bytes <= self.size_bytes, "wrong sizes")
+
+        # If the file is cut off after a value that is itself a ZIP file, `zipfile` finds the
+        # directory of that inner file, whose first member is not at the start of ours.
         _require(members and members[0].header_offset == 0, "its directory is missing")
 
-    def _read_description(self) -> int:
-        """Check the archive's format versions, and return its number of batches."""
-        found = json.loads(self._member(_DESCRIPTION))
-        _require(isinstance(found, dict) and type(found["batches"]) is int, "its description")
-        if any(found[name] != version for name, version in VERSIONS.items()):
-            raise ArchiveError(
-                f"{self._path} has a format that this tiercluster cannot read: import it with the "
-                "release that has exported it, or a later one"
-            )
-        return int(found["batches"])
+    def _read_batch_count(self) -> int:
+        """Return the number of batches from the archive's description, if we support its format."""
+        description = json.loads(self._read_member(_DESCRIPTION_FILE))
+        is_well_formed = isinstance(description, dict) and type(description["batches"]) is int
+        _require(is_well_formed, "its description")
 
-    def _member(self, name: str) -> bytes:
-        _require(self._members.getinfo(name).file_size <= MAX_READ_BYTES, f"{name} is too large")
-        return self._members.read(name)
+        for format_name, supported_version in VERSIONS.items():
+            if description[format_name] != supported_version:
+                raise ArchiveError(
+                    f"{self._path} has a format that this tiercluster cannot read: import it with "
+                    "the release that has exported it, or a later one"
+                )
+        return int(description["batches"])
 
-    def _batch(self, number: int) -> tuple[Batch, int]:
-        data = self._member(f"{number}.cbor")
-        return codec.from_plain(Batch, codec.loads(data, MAX_READ_BYTES)), len(data)
+    def _read_member(self, name: str) -> bytes:
+        _require(self._zip_file.getinfo(name).file_size <= MAX_READ_BYTES, f"{name} is too large")
+        return self._zip_file.read(name)
 
-    def _check_batch(self, number: int) -> None:
-        batch, size_bytes = self._batch(number)
-        batch.check()
+    def _read_batch(self, number: int) -> SizedBatch:
+        data = self._read_member(f"{number}.cbor")
+        batch = codec.from_plain(Batch, codec.loads(data, MAX_READ_BYTES))
+        return SizedBatch(batch, size_bytes=len(data))
+
+    def _verify_batch(self, number: int) -> None:
+        """Verify a batch and the large values that it refers to, and remember where those are."""
+        batch, size_bytes = self._read_batch(number)
+        batch.validate()
         self.namespaces.add(batch.namespace)
-        self._note_checked(size_bytes)
+        self._report_verified(size_bytes)
+
         for entry in batch.entries:
-            if isinstance(entry.value, int):
-                _require(entry.value not in self._large_values, "a value that is used twice")
-                self._large_values[entry.value] = self._check_large(f"{entry.value}.bin")
+            if isinstance(entry.value, int):  # the number of the ZIP member that holds the value
+                member_number = entry.value
+                _require(member_number not in self._large_values, "a value that is used twice")
+                self._large_values[member_number] = self._verify_large_value(f"{member_number}.bin")
 
-    def _check_large(self, name: str) -> LargeValue:
-        info = self._members.getinfo(name)
-        _require(info.file_size > MAX_VALUE_BYTES, f"{name} is too small")
-        with self._members.open(info) as member:  # `zipfile` verifies the checksum at the end
-            while piece := member.read(PIECE_BYTES):
-                self._note_checked(len(piece))
-        header = system.pread(self._file.fileno(), _LOCAL_HEADER.size, info.header_offset)
-        offset = info.header_offset + len(header) + sum(_LOCAL_HEADER.unpack(header))
-        return LargeValue(self, offset, info.file_size)
+    def _verify_large_value(self, member_name: str) -> LargeValue:
+        """Verify the checksum of a large value, and return its location in the archive file."""
+        info = self._zip_file.getinfo(member_name)
+        _require(info.file_size > MAX_VALUE_BYTES, f"{member_name} is too small")
 
-    def _note_checked(self, size_bytes: int) -> None:
-        self._checked_bytes += size_bytes
-        self._progress("checking", self._checked_bytes / self.size_bytes)
+        # `zipfile` verifies the checksum when the member has been read to its end.
+        with self._zip_file.open(info) as member:
+            while chunk := member.read(PIECE_BYTES):
+                self._report_verified(len(chunk))
+
+        # The data follows the member's header, its name and its extra field.
+        header = system.pread(self._file.fileno(), _MEMBER_HEADER.size, info.header_offset)
+        name_bytes, extra_field_bytes = _MEMBER_HEADER.unpack(header)
+        data_offset = info.header_offset + len(header) + name_bytes + extra_field_bytes
+        return LargeValue(archive=self, offset=data_offset, size_bytes=info.file_size)
+
+    def _report_verified(self, size_bytes: int) -> None:
+        self._verified_bytes += size_bytes
+        self._progress("checking", self._verified_bytes / self.size_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class LargeValue:
-    """A value in an archive, with random access by slicing.
+    """A large value in an archive, whose slices are read straight from the file.
 
-    An upload reads several parts at once, and a member opened by `zipfile` would read all the bytes
-    that it seeks over.
+    An upload reads several parts of a value at once. That would be slow with `zipfile`, which reads
+    all the bytes that it seeks over.
     """
 
     archive: Archive
@@ -505,5 +620,5 @@ class LargeValue:
         return self.size_bytes
 
     def __getitem__(self, span: slice, /) -> bytes:
-        start, end, _ = span.indices(self.size_bytes)
+        start, end, _step = span.indices(self.size_bytes)
         return self.archive.read(self.offset + start, end - start)

@@ -1,8 +1,8 @@
-"""`export_archive`: copies values out of a cache that is in use.
+"""`export_archive`, which copies values from a running cache into an archive file.
 
-    the namespaces --> their functions and keys --> the values, in bulk --> each large one, in turn
-
-It reads as any client does, so it is no snapshot: each value is one that its key had meanwhile.
+An export lists the keys of each namespace, reads their values in batches, and downloads each large
+value separately. It reads like any other client, so the archive is not a snapshot: each value is
+one that its key had at some point during the export.
 """
 
 from __future__ import annotations
@@ -11,9 +11,7 @@ import os
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
 from math import inf
 from typing import NamedTuple
 
@@ -49,11 +47,11 @@ class Exported:
     """What `export_archive` has written.
 
     Attributes:
-        values: The number of values, results of cached functions included.
-        size_bytes: Their size.
-        signed_pickles: How many of them are signed pickles, which only an importer with their
-            secret accepts by default.
-        gaps: What the archive may lack, and why. Usually there are none.
+        values: The number of values, including the results of cached functions.
+        size_bytes: Their total size.
+        signed_pickles: How many of them are signed pickles. By default, an import accepts these
+            only if it has the secret that signed them.
+        gaps: Messages that say what may be missing from the archive, and why. Usually empty.
     """
 
     values: int
@@ -71,287 +69,454 @@ def export_archive(
     keys: Iterable[Key] = (),
     progress: Progress | None = None,
 ) -> Exported:
-    """Write values to one file, with their TTLs, costs, tags and records, for `import_archive`.
+    """Write cached values to an archive file, which `import_archive` can load into any cache.
 
-    The cache may be in use. The file is replaced only once the archive is complete.
+    The archive includes each value's TTL, cost and tags, and the records that describe the results
+    of cached functions. The cache may be in use during the export. An existing archive is replaced
+    only once the new one is complete.
 
     Args:
         cache: The client to read with.
         path: The file to write, such as ``"results.zip"``, or an fsspec URL, such as
             ``"s3://bucket/results.zip"``.
-        functions: Only the results of the cached functions with these names, which may be given
-            with or without their module.
-        namespaces: Only these namespaces. The default is the client's namespace if it has one, and
-            otherwise all that it may read.
-        keys: Only these keys, besides the results of ``functions``.
+        functions: Export only the results of the cached functions with these names, which may be
+            given with or without their module.
+        namespaces: Export only these namespaces. The default is the client's namespace if it has
+            one, and otherwise all namespaces that the client may read.
+        keys: Export only these keys, in addition to the results of ``functions``.
         progress: Called with the name of a stage, and the fraction of it that is done.
 
     Raises:
-        ArchiveError: The file cannot be written, or exists and is no archive, or has values while
-            there are none to export.
+        ArchiveError: The file cannot be written, or it exists and is not an archive, or it is an
+            archive with values and there are no values to export.
         UnknownRef: One of the functions or keys is not in the cache.
     """
-    api, run = api_and_runner(cache)
-    chosen = [encode_namespace(name) for name in _listed("namespaces", namespaces)]
-    choice = _Choice(_listed("functions", functions), [*map(encode_key, _listed("keys", keys))])
+    require_blocking_client(cache)
+    encoded_namespaces = [
+        encode_namespace(name) for name in _as_string_list(namespaces, argument="namespaces")
+    ]
+    selection = _Selection(
+        functions=_as_string_list(functions, argument="functions"),
+        keys=[encode_key(key) for key in _as_string_list(keys, argument="keys")],
+    )
+
     progress = progress or ignore_progress
-    with container.created(path, progress) as writer:
-        export = _Export(api, run, writer, progress)
-        return export.all(chosen or ([api.space.name] if api.space.name else []), choice)
+    with container.create_archive(path, progress) as writer:
+        return _Exporter(cache, writer, progress).run(encoded_namespaces, selection)
 
 
-def api_and_runner(cache: object) -> tuple[Api, RunProcedure]:
+def require_blocking_client(cache: object) -> None:
     if not isinstance(cache, Client):
         raise TypeError(f"archives need a blocking Client, not {type(cache).__name__}")
-    return api_of(cache), runner_of(cache)
 
 
-def _listed(argument: str, given: Iterable[Key]) -> list[str]:
-    if isinstance(given, str | bytes):
-        raise TypeError(f"{argument} must be a list, not {given!r}")
-    found = list(given)
-    if not all(isinstance(item, str | bytes) for item in found):
-        raise TypeError(f"{argument} must be a list of strings, not {found!r}")
-    return [decode_text(item) if isinstance(item, bytes) else item for item in found]
+def _as_string_list(items: Iterable[Key], *, argument: str) -> list[str]:
+    """Convert an argument to a list of strings, or raise a TypeError that names the argument."""
+    if isinstance(items, str | bytes):  # iterating over it would yield single characters
+        raise TypeError(f"{argument} must be a list, not {items!r}")
+
+    items = list(items)
+    if not all(isinstance(item, str | bytes) for item in items):
+        raise TypeError(f"{argument} must be a list of strings, not {items!r}")
+    return [decode_text(item) if isinstance(item, bytes) else item for item in items]
 
 
-# --- what to export -------------------------------------------------------------------------------
+# --- deciding what to export ----------------------------------------------------------------------
 
 
-class _Choice(NamedTuple):
-    """The functions and keys to export. If both are empty, everything is exported."""
+class _Selection(NamedTuple):
+    """The functions and keys that the user has asked to export."""
 
     functions: Sequence[str]
     keys: Sequence[bytes]
 
+    @property
+    def is_everything(self) -> bool:
+        return not self.functions and not self.keys
 
-class _Contents(NamedTuple):
+    def names_function(self, function: ListedFunction) -> bool:
+        return any(matches_name(function.name, name) for name in self.functions)
+
+
+class _NamespacePlan(NamedTuple):
     """What to export from one namespace.
 
     Attributes:
-        keys: Maps each encoded key to its packed catalog record, which may be empty.
+        api: The cache calls for that namespace.
+        function_names: All the cached functions in the namespace, whether selected or not.
+        records_by_key: The encoded keys to export. Each maps to the serialized record that
+            describes it as a function's result, or to empty bytes if it has no record.
+        note_names: The bookkeeping entries of the functions whose results are exported.
     """
 
     api: Api
-    functions: list[str]
-    keys: dict[bytes, bytes]
-    notes: list[str]
+    function_names: list[str]
+    records_by_key: dict[bytes, bytes]
+    note_names: list[str]
 
 
-def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
-    def is_chosen(function: ListedFunction) -> bool:
-        return any(matches_name(function.name, name) for name in choice.functions)
+class _NamespacePlanner:
+    """Finds the keys and the bookkeeping entries in one namespace that match a selection."""
 
-    def collect(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[None]:
-        by_version = yield from function.identify(keys)
-        notes[function] += entry_keys.note_names(keys)
-        takes_all = is_chosen(function) or not any(choice)
-        if not (takes_all or choice.keys):
+    def __init__(self, api: Api, selection: _Selection) -> None:
+        self._api = api
+        self._selection = selection
+        self._records_by_key = dict.fromkeys(api.space.encode_keys(selection.keys), b"")
+        self._note_names_by_function = defaultdict[ListedFunction, list[str]](list)
+        self._functions_with_results = set[ListedFunction]()
+
+    def make_plan(self) -> Procedure[_NamespacePlan]:
+        """List what to export from the namespace, without reading any values yet."""
+        functions = yield from Listing(self._api).functions(self._collect_from_function)
+
+        # A result is still usable after its record has been evicted, so also scan for its key.
+        for prefix in self._prefixes_to_scan(functions):
+            keys = yield from scans.all_keys(self._api, prefix)
+            for key in keys:
+                self._records_by_key.setdefault(key, b"")
+
+        return _NamespacePlan(
+            api=self._api,
+            function_names=[function.name for function in functions],
+            records_by_key=self._records_by_key,
+            note_names=self._needed_note_names(),
+        )
+
+    def _collect_from_function(
+        self, function: ListedFunction, catalog_keys: Sequence[bytes]
+    ) -> Procedure[None]:
+        """Go through a cached function's catalog entries, and keep those that the export needs.
+
+        The catalog has one record for each result, and notes about the function as a whole.
+        """
+        record_keys_by_version = yield from function.identify(catalog_keys)
+        self._note_names_by_function[function] += entry_keys.note_names(catalog_keys)
+
+        # Even if the function is not selected, one of the selected keys may be a result of it.
+        selection = self._selection
+        wants_all_results = selection.is_everything or selection.names_function(function)
+        if not wants_all_results and not selection.keys:
             return
-        for batch in catalog.in_batches([*chain(*by_version.values())]):
-            for key, packed in (yield from catalog.read_serialized_records(api, batch)).items():
-                if takes_all or key in found:
-                    found[key] = packed
-                    with_results.add(function)
 
-    found = dict.fromkeys(api.space.encode_keys(choice.keys), b"")
-    notes = defaultdict[ListedFunction, list[str]](list)
-    with_results = set[ListedFunction]()
-    functions = yield from Listing(api).functions(collect)
-    prefixes = [f"{function.name}:{{" for function in functions if is_chosen(function)]
-    if not any(choice):
-        prefixes = [""]
-        with_results.update(notes)
-    # A result whose record was evicted still hits, and so is worth a scan.
-    for prefix in prefixes:
-        for key in (yield from scans.all_keys(api, prefix)):
-            found.setdefault(key, b"")
-    needed_notes = sorted(name for function in with_results for name in notes[function])
-    return _Contents(api, [function.name for function in functions], found, needed_notes)
+        record_keys = [key for keys in record_keys_by_version.values() for key in keys]
+        for batch in catalog.in_batches(record_keys):
+            records = yield from catalog.read_serialized_records(self._api, batch)
+            for result_key, record in records.items():
+                if wants_all_results or result_key in self._records_by_key:
+                    self._records_by_key[result_key] = record
+                    self._functions_with_results.add(function)
+
+    def _prefixes_to_scan(self, functions: Iterable[ListedFunction]) -> list[str]:
+        """Return the key prefixes of the selected functions, or the prefix of all keys."""
+        if self._selection.is_everything:
+            return [""]
+
+        selected = [function for function in functions if self._selection.names_function(function)]
+        return [f"{function.name}:{{" for function in selected]
+
+    def _needed_note_names(self) -> list[str]:
+        """Return the bookkeeping entries of the functions whose results are being exported."""
+        names = []
+        for function, note_names in self._note_names_by_function.items():
+            if self._selection.is_everything or function in self._functions_with_results:
+                names += note_names
+        return sorted(names)
 
 
-# --- reading it -----------------------------------------------------------------------------------
+def _require_known_functions(names: Iterable[str], plans: Iterable[_NamespacePlan]) -> None:
+    """Raise UnknownRef if one of the names matches no cached function in any of the namespaces."""
+    known_names = [name for plan in plans for name in plan.function_names]
+    for name in names:
+        if not any(matches_name(known_name, name) for known_name in known_names):
+            raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")
 
 
-class _Read(catalog.ShortGetOp):
-    """A read that also fetches each entry's TTL, cost and persistence."""
+# --- copying values -------------------------------------------------------------------------------
+
+
+class _ExportRead(catalog.ShortGetOp):
+    """A read of several keys that also fetches each entry's TTL, cost and persistence."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         super().__init__(keys, meta=True)
         self._read_at = time.time()
 
-    def retention(self, index: int, cost_s: float = 0.0) -> Retention:
-        """Return the TTL, cost and persistence of an entry that was found.
+    def retention(self, index: int, exact_cost_s: float = 0.0) -> Retention:
+        """Return the TTL, computing time and persistence of an entry that this read has found.
 
         Args:
             index: The position of the entry's key in the read.
-            cost_s: The exact cost from the entry's metadata. With 0, the flags give a rounded cost.
+            exact_cost_s: The computing time from the entry's metadata, or 0 if it has none.
         """
-        found = self.found(index)
-        assert found is not None
-        ttl_s = None if found.ttl is None else min(max(found.ttl, 0.0), MAX_TTL_S)
-        cost_s = min(cost_s, MAX_COST_S) or COSTS_S[found.cost_bits >> COST_SHIFT]
-        return Retention(self._read_at, ttl_s, cost_s, found.is_persistent)
+        entry = self.found(index)
+        assert entry is not None
+
+        # Clamp the numbers to the ranges that an archive allows.
+        ttl_s = entry.ttl
+        if ttl_s is not None:
+            ttl_s = min(max(ttl_s, 0.0), MAX_TTL_S)
+
+        if exact_cost_s:
+            cost_s = min(exact_cost_s, MAX_COST_S)
+        else:  # every entry has a rounded computing time in its flags
+            cost_s = COSTS_S[entry.cost_bits >> COST_SHIFT]
+
+        return Retention(
+            read_at=self._read_at, ttl_s=ttl_s, cost_s=cost_s, is_persistent=entry.is_persistent
+        )
 
 
-def _read_some(left: deque[bytes]) -> Procedure[_Read]:
-    """Take a batch of keys from the queue ``left``, and read their entries for an export.
+class _FetchedEntry(NamedTuple):
+    """A cache entry, with the read that has fetched it and its position in that read."""
+
+    envelope: Envelope
+    read: _ExportRead
+    position: int
+
+    @property
+    def encoded_key(self) -> bytes:
+        return self.read.keys[self.position]
+
+
+class _Payload(NamedTuple):
+    """A value for the archive: its bytes, or the number of the ZIP member that holds them."""
+
+    value: bytes | int
+    encoding: int
+    size_bytes: int
+
+
+def _read_next_batch(remaining_keys: deque[bytes]) -> Procedure[_ExportRead]:
+    """Take a batch of keys from the front of a queue, and read their entries.
 
     Keys whose values did not fit into the replies go back to the front of the queue.
     """
-    yield (read := _Read([left.popleft() for _ in range(min(container.MAX_ENTRIES, len(left)))]))
-    left.extendleft(read.left_out)
+    batch_size = min(container.MAX_ENTRIES, len(remaining_keys))
+    read = _ExportRead([remaining_keys.popleft() for _ in range(batch_size)])
+    yield read
+
+    remaining_keys.extendleft(read.left_out)
     return read
 
 
-class _Export:
-    def __init__(self, api: Api, run: RunProcedure, writer: Writer, progress: Progress) -> None:
-        self._api = api
-        self._run = run
+class _Exporter:
+    """One export from a cache into an archive that is open for writing."""
+
+    def __init__(self, cache: Client, writer: Writer, progress: Progress) -> None:
+        self._api = api_of(cache)
+        self._run: RunProcedure = runner_of(cache)
         self._writer = writer
         self._progress = progress
+
+        # For progress reports.
+        self._total_keys = 0
+        self._finished_keys = 0
+
+        # For the final summary.
+        self._value_count = 0
+        self._size_bytes = 0
+        self._signed_pickle_count = 0
+        self._unstable_value_count = 0  # values that were overwritten during every download
+        self._missing_keys: set[bytes] = set()  # selected keys that have not been found yet
         self._gaps: list[str] = []
-        self._values = self._size_bytes = self._signed_pickles = self._outrun = 0
-        self._keys_done = self._key_count = 0
-        self._unfound: set[bytes] = set()
 
-    def all(self, namespaces: Collection[bytes], choice: _Choice) -> Exported:
+    def run(self, namespaces: Collection[bytes], selection: _Selection) -> Exported:
+        """Copy the selected values of these namespaces into the archive, and return a summary."""
         self._progress("listing", 0.0)
-        self._gaps += [
-            f"{name} is down: the archive lacks the values that have no other copy"
-            for name in self._run(self._api.store.failed_components())
-        ]
-        apis = [catalog.api_for(self._api, name) for name in sorted({*namespaces} or self._names())]
-        contents = [self._run(_contents(api, choice)) for api in apis]
-        _require_functions(
-            choice.functions, [name for content in contents for name in content.functions]
-        )
-        self._unfound = set(choice.keys)
-        self._key_count = sum(len(content.keys) for content in contents)
-        for content in contents:
-            self._copy_notes(content)
-            self._copy_values(content)
-        if self._unfound:
-            raise UnknownRef(f"no key {decode_text(min(self._unfound))}: see `tiercluster scan`")
-        if self._outrun:
-            self._gaps.append(f"large values that changed whenever they were read: {self._outrun}")
-        self._progress("exporting", 1.0)
-        return Exported(self._values, self._size_bytes, self._signed_pickles, tuple(self._gaps))
+        self._record_unreachable_components()
+        plans = self._make_plans(namespaces or self._default_namespaces(), selection)
+        _require_known_functions(selection.functions, plans)
 
-    def _names(self) -> set[bytes]:
-        found = self._run(self._api.store.namespaces())
-        if unnamed := found.unnamed_entries:
+        self._missing_keys = set(selection.keys)
+        self._total_keys = sum(len(plan.records_by_key) for plan in plans)
+        for plan in plans:
+            self._export_notes(plan)
+            self._export_values(plan)
+
+        if self._missing_keys:
+            missing_key = decode_text(min(self._missing_keys))
+            raise UnknownRef(f"no key {missing_key}: see `tiercluster scan`")
+        if self._unstable_value_count:
             self._gaps.append(
-                f"about {unnamed:,} values may be missing, because a node lists only its "
-                "largest namespaces: name the others"
+                f"large values that changed whenever they were read: {self._unstable_value_count}"
             )
-        return found.names
 
-    def _copy_notes(self, contents: _Contents) -> None:
-        namespace = contents.api.space.name
-        names = {entry_keys.note_key(namespace, name): name for name in contents.notes}
-        left = deque(names)
-        while left:
-            read = self._run(_read_some(left))
-            for at, data in enumerate(read.datas):
-                if data is not None and len(data) <= MAX_ENTRY_BYTES:
-                    note = Note(names[read.keys[at]], data, read.retention(at))
-                    self._writer.add_note(namespace, note)
-
-    def _copy_values(self, contents: _Contents) -> None:
-        left = deque(contents.keys)
-        while left:
-            read = self._run(_read_some(left))
-            valid = self._run(contents.api.valid_entries(read, inf))
-            self._keys_done += len(read.keys) - len(read.left_out) - len(valid)
-            for at, envelope in valid.items():
-                self._copy_latest(contents, read, at, envelope)
-                self._keys_done += 1
-            self._note_progress(0.0)
-
-    def _copy_latest(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
-        """Copy one value, starting again if it is overwritten during its download."""
-        for _ in range(READ_TRIES):
-            with suppress(PartGone):
-                return self._copy(contents, read, at, envelope)
-            read = self._run(_read_some(deque([read.keys[at]])))
-            latest = self._run(contents.api.valid_entries(read, inf)).get(0)
-            if latest is None or latest == envelope:
-                return None
-            at = 0
-            envelope = latest
-        self._outrun += 1
-        return None
-
-    def _copy(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
-        """Add the value at index ``at`` of a batch read to the archive.
-
-        ``envelope`` is the parsed entry. A malformed value is skipped, because it would make the
-        whole archive invalid.
-        """
-        space = contents.api.space
-        encoded_key = read.keys[at]
-        (metadata, data, encoding) = envelope
-        value: bytes | int = bytes(data)
-        size_bytes = len(data)
-        if encoding == MANIFEST:
-            with suppress(SerializationError):
-                manifest = read_manifest(data)
-                value = self._download(read, encoded_key, manifest)
-                encoding = manifest.flags
-                size_bytes = manifest.size_bytes
-        if encoding not in container.VALUE_ENCODINGS or len(metadata.trace) > MAX_TRACE_BYTES:
-            return
-        key = encoded_key[len(space.prefix) :]
-        retention = read.retention(at, metadata.cost_s)
-        tags = tuple(tag for tag, _ in metadata.tokens)
-        entry = Entry(
-            key,
-            encoding,
-            value,
-            retention,
-            keeps_cost=bool(metadata.cost_s),
-            tags=tags,
-            trace=metadata.trace,
-            record=contents.keys[encoded_key],
+        self._progress("exporting", 1.0)
+        return Exported(
+            values=self._value_count,
+            size_bytes=self._size_bytes,
+            signed_pickles=self._signed_pickle_count,
+            gaps=tuple(self._gaps),
         )
-        self._writer.add_entry(space.name, entry)
-        self._unfound.discard(key)
-        self._values += 1
-        self._size_bytes += size_bytes
-        if encoding == SIGNED:
-            self._signed_pickles += 1
 
-    def _download(self, read: _Read, encoded_key: bytes, manifest: Manifest) -> bytes | int:
-        """Download a value that the cache stores as files, for the archive.
+    def _record_unreachable_components(self) -> None:
+        for name in self._run(self._api.store.failed_components()):
+            self._gaps.append(
+                f"{name} is down: the archive lacks the values that have no other copy"
+            )
 
-        Return its bytes if it is small enough to be inline. Otherwise write it as a member of the
-        ZIP file, and return that member's number.
+    def _default_namespaces(self) -> set[bytes]:
+        """Return the client's namespace if it has one, and otherwise all that the cache lists."""
+        if self._api.space.name:
+            return {self._api.space.name}
+
+        listing = self._run(self._api.store.namespaces())
+        if listing.unnamed_entries:
+            self._gaps.append(
+                f"about {listing.unnamed_entries:,} values may be missing, because a node lists "
+                "only its largest namespaces: name the others"
+            )
+        return listing.names
+
+    def _make_plans(
+        self, namespaces: Collection[bytes], selection: _Selection
+    ) -> list[_NamespacePlan]:
+        plans = []
+        for namespace in sorted(set(namespaces)):
+            planner = _NamespacePlanner(catalog.api_for(self._api, namespace), selection)
+            plans.append(self._run(planner.make_plan()))
+        return plans
+
+    def _export_notes(self, plan: _NamespacePlan) -> None:
+        """Copy the bookkeeping entries of a namespace's cached functions into the archive."""
+        namespace = plan.api.space.name
+        names_by_key = {entry_keys.note_key(namespace, name): name for name in plan.note_names}
+
+        remaining_keys = deque(names_by_key)
+        while remaining_keys:
+            read = self._run(_read_next_batch(remaining_keys))
+            for index, data in enumerate(read.datas):
+                # An oversized entry would make the whole archive invalid.
+                if data is None or len(data) > MAX_ENTRY_BYTES:
+                    continue
+                name = names_by_key[read.keys[index]]
+                self._writer.add_note(namespace, Note(name, data, read.retention(index)))
+
+    def _export_values(self, plan: _NamespacePlan) -> None:
+        """Copy the values of a namespace into the archive, reading them in batches."""
+        remaining_keys = deque(plan.records_by_key)
+        while remaining_keys:
+            read = self._run(_read_next_batch(remaining_keys))
+            entries = self._valid_entries(plan, read)
+
+            # Keys that were deleted or invalidated since the listing need no further work.
+            answered_key_count = len(read.keys) - len(read.left_out)
+            self._finished_keys += answered_key_count - len(entries)
+
+            for entry in entries:
+                self._export_with_retries(plan, entry)
+                self._finished_keys += 1
+            self._report_progress()
+
+    def _valid_entries(self, plan: _NamespacePlan, read: _ExportRead) -> list[_FetchedEntry]:
+        """Return the entries that a read has found, except those with an invalidated tag."""
+        envelopes = self._run(plan.api.valid_entries(read, inf))
+        return [_FetchedEntry(envelope, read, index) for index, envelope in envelopes.items()]
+
+    def _export_with_retries(self, plan: _NamespacePlan, entry: _FetchedEntry) -> None:
+        """Export one entry. If it is overwritten while we download it, export the new value."""
+        for _attempt in range(READ_TRIES):
+            try:
+                self._export_entry(plan, entry)
+                return
+            except PartGone:  # a piece of this large value has disappeared
+                latest = self._fetch_again(plan, entry.encoded_key)
+
+            # If there is no newer value, this one was deleted or lost, and retrying cannot help.
+            if latest is None or latest.envelope == entry.envelope:
+                return
+            entry = latest
+
+        self._unstable_value_count += 1
+
+    def _fetch_again(self, plan: _NamespacePlan, encoded_key: bytes) -> _FetchedEntry | None:
+        read = self._run(_read_next_batch(deque([encoded_key])))
+        entries = self._valid_entries(plan, read)
+        return entries[0] if entries else None
+
+    def _export_entry(self, plan: _NamespacePlan, fetched: _FetchedEntry) -> None:
+        """Add one value to the archive along with its metadata, and update the totals."""
+        metadata = fetched.envelope.metadata
+        payload = self._load_payload(fetched)
+
+        # Skip a malformed entry, because it would make the whole archive invalid.
+        if payload is None or payload.encoding not in container.VALUE_ENCODINGS:
+            return
+        if len(metadata.trace) > MAX_TRACE_BYTES:
+            return
+
+        namespace = plan.api.space
+        entry = Entry(
+            key=fetched.encoded_key[len(namespace.prefix) :],
+            encoding=payload.encoding,
+            value=payload.value,
+            retention=fetched.read.retention(fetched.position, metadata.cost_s),
+            keeps_cost=bool(metadata.cost_s),
+            tags=tuple(tag_id for tag_id, _token in metadata.tokens),
+            trace=metadata.trace,
+            record=plan.records_by_key[fetched.encoded_key],
+        )
+        self._writer.add_entry(namespace.name, entry)
+
+        self._missing_keys.discard(entry.key)
+        self._value_count += 1
+        self._size_bytes += payload.size_bytes
+        if payload.encoding == SIGNED:
+            self._signed_pickle_count += 1
+
+    def _load_payload(self, fetched: _FetchedEntry) -> _Payload | None:
+        """Return an entry's value, downloading it if it is large. Return None if it is corrupt."""
+        envelope = fetched.envelope
+        if envelope.flags != MANIFEST:
+            data = bytes(envelope.data)
+            return _Payload(data, encoding=envelope.flags, size_bytes=len(data))
+
+        # The entry holds only a manifest, which lists the separately stored parts of the value.
+        try:
+            manifest = read_manifest(envelope.data)
+            value = self._download(fetched, manifest)
+        except SerializationError:
+            return None
+        return _Payload(value, encoding=manifest.flags, size_bytes=manifest.size_bytes)
+
+    def _download(self, fetched: _FetchedEntry, manifest: Manifest) -> bytes | int:
+        """Download a value that the cache stores in separate parts.
+
+        Returns:
+            The value's bytes, if it is small enough to go into a batch. A larger value is streamed
+            into a ZIP member of its own, and the number of that member is returned.
+
+        Raises:
+            PartGone: A part of the value no longer exists.
         """
         store = self._api.store
-        download = store.download(read, encoded_key, manifest)
+        download = store.download(fetched.read, fetched.encoded_key, manifest)
         if manifest.size_bytes <= MAX_VALUE_BYTES:
             return bytes(self._run(download.whole(is_writable=False)))
-        if self._run(store.incomplete(read, {encoded_key: manifest}, Use.KEEP)):
+
+        # Check for missing parts first, because a half-written member cannot be removed again.
+        manifests = {fetched.encoded_key: manifest}
+        incomplete_keys = self._run(store.incomplete(fetched.read, manifests, Use.KEEP))
+        if incomplete_keys:
             raise PartGone
-        self._run(download.keep())
-        return self._writer.add_large(self._pieces(download))
 
-    def _pieces(self, download: Download) -> Iterator[memoryview]:
-        """Yield the value in chunks. All share one buffer, so each overwrites the previous one."""
+        self._run(download.keep())  # keeps the value readable even if it is overwritten now
+        return self._writer.add_large_value(self._download_chunks(download))
+
+    def _download_chunks(self, download: Download) -> Iterator[memoryview]:
+        """Yield a large value in chunks. They share a buffer, so each overwrites the last one."""
         size_bytes = download.manifest.size_bytes
-        buffer = memoryview(bytearray(min(size_bytes, bytes_of(PART_PIECES))))
-        for start in range(0, size_bytes, len(buffer)):
-            self._run(download.keep())
-            self._run(download.read(start, piece := buffer[: size_bytes - start]))
-            yield piece
-            self._note_progress((start + len(piece)) / size_bytes)
+        chunk_bytes = min(size_bytes, bytes_of(PART_PIECES))
+        buffer = memoryview(bytearray(chunk_bytes))
 
-    def _note_progress(self, of_this_value: float) -> None:
-        self._progress("exporting", (self._keys_done + of_this_value) / self._key_count)
+        for offset in range(0, size_bytes, chunk_bytes):
+            chunk = buffer[: size_bytes - offset]  # the last chunk may be shorter
+            self._run(download.keep())  # a keep-alive, in case the value has been overwritten
+            self._run(download.read(offset, chunk))
+            yield chunk
 
+            self._report_progress(fraction_of_current_value=(offset + len(chunk)) / size_bytes)
 
-def _require_functions(wanted: Iterable[str], known: Collection[str]) -> None:
-    for name in wanted:
-        if not any(matches_name(full, name) for full in known):
-            raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")
+    def _report_progress(self, fraction_of_current_value: float = 0.0) -> None:
+        finished_keys = self._finished_keys + fraction_of_current_value
+        self._progress("exporting", finished_keys / self._total_keys)

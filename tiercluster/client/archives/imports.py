@@ -1,17 +1,21 @@
-"""`import_archive`: adds the values of an archive to a cache, and replaces none.
+"""`import_archive`, which adds the values in an archive to a cache without replacing any.
 
-    check the whole file --> for each batch: which keys are absent? --> may their pickles come in?
-                             --> this cache's tokens for their tags --> the values, with records
-                         --> which of the values has a full cache evicted again?
+The whole file is verified first. Then, for each batch of values, the import:
 
-Each step is one request for all small values of a batch. Why tags get new tokens, and when a pickle
-gets a new signature: docs/design/local-store.md#archives.
+1. skips the keys that already have a value,
+2. refuses untrusted pickles, and signs the trusted ones for this cache,
+3. looks up this cache's tokens for the values' tags, and
+4. stores the values, together with the records that describe the results of cached functions.
+
+Each step takes one request for all the small values of a batch. At the end, the import checks which
+values a full cache has already evicted again. docs/design/local-store.md#archives explains why tags
+get new tokens, and when a pickle gets a new signature.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -22,7 +26,8 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.calls.local_secret import existing_keys
-from tiercluster.client.client import Client
+from tiercluster.client.client import Client, RunProcedure
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.memoize.calls import variants
@@ -55,17 +60,19 @@ from tiercluster.values.serialization import (
 
 from . import container
 from .container import Archive, Batch, Entry, LargeValue, Progress, Retention, ignore_progress
-from .exports import api_and_runner
+from .exports import require_blocking_client
 
 MAX_REASONS: Final = 10
 
-# A serializer of the user's may be a pickler, too.
+# A custom serializer may use pickle too, so its values are treated as unsafe.
 _UNSIGNED_PICKLES = frozenset((Encoding.PICKLE, Encoding.PICKLE_SECTIONS, Encoding.CUSTOM))
-_OR_TRUST = "if you would run a program from its source, pass --trust-pickles (trust_pickles=True)"
-UNSIGNED: Final = f"values of pickle or a custom serializer can run code when read: {_OR_TRUST}"
+_HOW_TO_TRUST = (
+    "if you would run a program from its source, pass --trust-pickles (trust_pickles=True)"
+)
+UNSIGNED: Final = f"values of pickle or a custom serializer can run code when read: {_HOW_TO_TRUST}"
 OTHER_SECRET: Final = (
     f"results are pickles that another secret has signed: set {signed.VARIABLE} to that, or, "
-    f"{_OR_TRUST}"
+    f"{_HOW_TO_TRUST}"
 )
 NO_SECRET: Final = (
     f"results are signed pickles: set {signed.VARIABLE} to the secret of their readers"
@@ -79,18 +86,19 @@ EVICTED: Final = "values were evicted again: the cache is too small, or the quot
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """What `import_archive` has done. Each value of the archive is in exactly one count.
+    """What `import_archive` has done. Each value in the archive is counted exactly once.
 
     Attributes:
-        imported: The values that were added, and were still there at the end.
-        present: Those whose keys already had a value, which was kept.
-        expired: Those whose TTL has run out since the export.
-        untrusted: Pickles that were left out.
-        no_room: Those that a full cache or a quota has refused, or evicted again, and results
-            whose calls have no free variant.
-        denied: Those in namespaces that the client's credential may not write.
-        reasons: Why values are in the last three counts, and what to do.
-        namespaces: The namespaces that were imported into.
+        imported: The number of values that were added, and were still in the cache at the end.
+        present: The number that were skipped because their keys already had a value.
+        expired: The number whose TTL has run out since the export.
+        untrusted: The number of pickles that were left out because they are not trusted.
+        no_room: The number that a full cache or a quota has refused, or has evicted again. This
+            includes results whose calls already have the maximum number of results for other
+            inputs.
+        denied: The number in namespaces to which the client's credentials may not write.
+        reasons: Messages that explain the last three counts, and say what to do.
+        namespaces: The namespaces into which values were imported.
     """
 
     imported: int
@@ -116,34 +124,38 @@ def import_archive(
     trust_pickles: bool = False,
     progress: Progress | None = None,
 ) -> Imported:
-    """Add the values in a file of `export_archive` to a cache, without replacing any.
+    """Add the values in an archive from `export_archive` to a cache, without replacing any.
 
-    The whole file is checked before anything is written. An import can bring back what was deleted
-    or invalidated since the export. One that was interrupted can be repeated.
+    The whole file is verified before anything is written. An import can bring back values that were
+    deleted or invalidated since the export. If an import is interrupted, it is safe to repeat it.
 
     Args:
         cache: The client to write with. Its secret signs the imported pickles.
         path: The archive's path or fsspec URL.
-        into: The namespace for the values of an archive that has only one. By default each value
-            returns to the namespace that it came from, whatever the client's.
-        trust_pickles: Also import the pickles that none of your secrets has signed. Whoever could
-            write to the archive, or to the cache that it came from, can then run code in their
-            readers.
-        progress: Called with the name of a stage, and the fraction of it that is done; possibly
-            from another thread.
+        into: The namespace to import into, for an archive that has only one namespace. By default,
+            each value goes to the namespace that it came from, regardless of the client's.
+        trust_pickles: Also import pickles that were not signed with one of your secrets. Anyone who
+            could write to the archive, or to the cache that it came from, can then run code in the
+            processes that read those values.
+        progress: Called with the name of a stage, and the fraction of it that is done. It may be
+            called from another thread.
 
     Raises:
         ArchiveError: The file cannot be read, is damaged, or is not an archive.
-        ValueError: ``into`` is invalid, or the archive has several namespaces.
+        ValueError: ``into`` is invalid, or is given for an archive that has several namespaces.
     """
-    api_and_runner(cache)
+    require_blocking_client(cache)
     progress = progress or ignore_progress
-    with container.opened(path, progress) as archive:
-        return Import(cache, archive, into, trust_pickles, progress).all()
+
+    with container.open_archive(path, progress) as archive:
+        importer = Importer(
+            cache, archive, into=into, trust_pickles=trust_pickles, progress=progress
+        )
+        return importer.run()
 
 
-class Fate(StrEnum):
-    """The outcome of importing one value. Each names a count in `Imported`."""
+class Outcome(StrEnum):
+    """The outcome of importing one value. Each corresponds to a count in `Imported`."""
 
     IMPORTED = auto()
     PRESENT = auto()
@@ -154,403 +166,600 @@ class Fate(StrEnum):
 
 
 @dataclass(slots=True)
-class _Arrival:
-    """An entry that is being imported.
+class _ImportItem:
+    """An archive entry on its way into the cache. The steps of the import fill in its fields.
 
     Attributes:
-        fate: The outcome, or None while it is undecided.
-        dead_version: The version of an invalid entry that occupies the key; 0 if there is none.
-        has_manifest: That invalid entry stands for a large value.
-        head: A new signature, which replaces the first bytes of the value.
-        flags: The flags to store, set just before the write.
+        encoded_key: The key under which the value will be stored.
+        outcome: What has happened to the value, or None while that is undecided.
+        invalid_version: The version of an invalidated entry that still occupies the key, and that
+            the import must replace. As in the protocol, 0 means that there is none.
+        replaces_large_value: Whether that invalidated entry refers to a large value.
+        new_signature: For a signed pickle, the bytes that replace the start of the value.
+        metadata: The tags, computing time and inputs to store with the value.
+        flags: The flags to store, which are set just before the write.
         record: The catalog record of a function's result, which is stored by the same write.
     """
 
     entry: Entry
     encoded_key: bytes
-    fate: Fate | None = None
-    dead_version: int = 0
-    has_manifest: bool = False
-    head: bytes = b""
+    outcome: Outcome | None = None
+    invalid_version: int = 0
+    replaces_large_value: bool = False
+    new_signature: bytes | None = None
     metadata: Metadata = Metadata()  # noqa: RUF009 - it is immutable
     flags: int = 0
     record: Attachment | None = None
 
 
-_Encoded = list[tuple[_Arrival, bytes]]
+class _SmallValue(NamedTuple):
+    """An item that can share a write with others, and the bytes to store for it."""
+
+    item: _ImportItem
+    data: bytes
 
 
-class _Added(NamedTuple):
+class _BulkWrite(NamedTuple):
+    """Small values that are stored by one request."""
+
+    mode: Mode
+    values: list[_SmallValue]
+
+
+class _ImportedKey(NamedTuple):
+    """What we remember about an imported value, to check at the end whether it is still there."""
+
     encoded_key: bytes
     retention: Retention
 
 
-class Import:
+class Importer:
     """One import of an open archive. `import_archive` describes the arguments."""
 
     def __init__(
-        self, cache: Client, archive: Archive, into: str | None, trusts: bool, progress: Progress
+        self,
+        cache: Client,
+        archive: Archive,
+        *,
+        into: str | None,
+        trust_pickles: bool,
+        progress: Progress,
     ) -> None:
         if into is not None and len(archive.namespaces) > 1:
             raise ValueError(
                 f"the archive has {len(archive.namespaces)} namespaces, whose keys would be mixed "
                 "in one: export one at a time"
             )
-        self._api, self._run = api_and_runner(cache)
-        self._archive = archive
-        self._trusts = trusts
-        self._progress = progress
-        self._into = None if into is None else encode_namespace(into)
-        self._counts = Counter[Fate]()
-        self._reasons: dict[str, None] = {}
-        self._added: dict[bytes, list[_Added]] = {}  # by namespace
-        self._done_bytes = 0
 
-    def all(self) -> Imported:
+        self._api = api_of(cache)
+        self._run: RunProcedure = runner_of(cache)
+        self._archive = archive
+        self._target_namespace = None if into is None else encode_namespace(into)
+        self._trust_pickles = trust_pickles
+        self._progress = progress
+
+        self._finished_bytes = 0
+        self._counts = Counter[Outcome]()
+        self._reasons: list[str] = []
+        self._imported_by_namespace = defaultdict[bytes, list[_ImportedKey]](list)
+
+    def run(self) -> Imported:
+        """Import every batch of the archive, and return a summary of what happened."""
         for batch, size_bytes in self._archive.batches():
             self._import_batch(batch)
-            self._done_bytes += size_bytes
-            self._note_progress(0)
-        for namespace, added in self._added.items():
-            self._count_evicted(catalog.api_for(self._api, namespace), added)
+            self._finished_bytes += size_bytes
+            self._report_progress()
+
+        # A full cache makes room for a value by evicting another, possibly from this same import.
+        for namespace, imported_keys in self._imported_by_namespace.items():
+            self._recount_vanished_values(catalog.api_for(self._api, namespace), imported_keys)
+
         self._progress("importing", 1.0)
+        return self._summarize()
+
+    def _summarize(self) -> Imported:
+        namespaces = [
+            decode_text(namespace)
+            for namespace, imported_keys in self._imported_by_namespace.items()
+            if imported_keys
+        ]
         return Imported(
-            **{fate.value: self._counts[fate] for fate in Fate},
+            imported=self._counts[Outcome.IMPORTED],
+            present=self._counts[Outcome.PRESENT],
+            expired=self._counts[Outcome.EXPIRED],
+            untrusted=self._counts[Outcome.UNTRUSTED],
+            no_room=self._counts[Outcome.NO_ROOM],
+            denied=self._counts[Outcome.DENIED],
             reasons=tuple(self._reasons),
-            namespaces=tuple(decode_text(name) for name, added in self._added.items() if added),
+            namespaces=tuple(namespaces),
         )
 
     def _import_batch(self, batch: Batch) -> None:
-        api = catalog.api_for(self._api, batch.namespace if self._into is None else self._into)
-        arrivals = [_Arrival(entry, api.space.encode_key(entry.key)) for entry in batch.entries]
-        for arrival in arrivals:
-            arrival.fate = Fate.EXPIRED if arrival.entry.retention.is_expired else None
-        try:
-            self._choose_variants(api, _undecided(arrivals), Space(batch.namespace))
-            self._run(_find_present(api, _undecided(arrivals)))
-            for arrival in _undecided(arrivals):
-                self._admit(arrival, Space(batch.namespace))
-            self._run(self._add_notes(api, batch))
-            self._run(self._add_tokens(api, _undecided(arrivals)))
-            self._run(self._add_values(api, _undecided(arrivals)))
-        except AccessDenied as error:
-            for arrival in _undecided(arrivals):
-                self._refuse(arrival, Fate.DENIED, str(error))
-        self._counts.update(arrival.fate for arrival in arrivals if arrival.fate)
-        self._added.setdefault(api.space.name, []).extend(
-            _Added(arrival.encoded_key, arrival.entry.retention)
-            for arrival in _with_fate(arrivals, Fate.IMPORTED)
-        )
+        """Import one batch of the archive, and count the outcome of each of its values."""
+        namespace = batch.namespace if self._target_namespace is None else self._target_namespace
+        api = catalog.api_for(self._api, namespace)
 
-    def _choose_variants(self, api: Api, arrivals: Sequence[_Arrival], source: Space) -> None:
+        items = [_ImportItem(entry, api.space.encode_key(entry.key)) for entry in batch.entries]
+        for item in items:
+            if item.entry.retention.is_expired:
+                item.outcome = Outcome.EXPIRED
+
+        try:
+            self._filter_and_store(api, batch, items)
+        except AccessDenied as error:
+            for item in _undecided(items):
+                self._refuse(item, Outcome.DENIED, str(error))
+
+        imported_keys = self._imported_by_namespace[api.space.name]
+        for item in items:
+            if item.outcome is not None:
+                self._counts[item.outcome] += 1
+            if item.outcome is Outcome.IMPORTED:
+                imported_keys.append(_ImportedKey(item.encoded_key, item.entry.retention))
+
+    def _filter_and_store(self, api: Api, batch: Batch, items: Sequence[_ImportItem]) -> None:
+        """Rule out the items that must not be imported, and store the others.
+
+        A step that rules an item out sets its outcome, so that the later steps pass it over.
+        """
+        source_namespace = Space(batch.namespace)
+        self._assign_result_keys(api, _undecided(items), source_namespace)
+        self._run(_skip_existing_keys(api, _undecided(items)))
+        for item in _undecided(items):
+            self._refuse_or_sign_pickle(item, source_namespace)
+
+        self._run(self._store_notes(api, batch))
+        self._run(self._attach_metadata(api, _undecided(items)))
+        self._run(self._store_values(api, _undecided(items)))
+
+    def _refuse(self, item: _ImportItem, outcome: Outcome, reason: str) -> None:
+        item.outcome = outcome
+        if len(self._reasons) < MAX_REASONS:
+            self._add_reason(reason)
+
+    def _add_reason(self, reason: str) -> None:
+        if reason not in self._reasons:
+            self._reasons.append(reason)
+
+    def _report_progress(self, bytes_of_current_value: int = 0) -> None:
+        finished_bytes = self._finished_bytes + bytes_of_current_value
+        self._progress("importing", finished_bytes / self._archive.size_bytes)
+
+    # --- results of cached functions --------------------------------------------------------------
+
+    def _assign_result_keys(
+        self, api: Api, items: Sequence[_ImportItem], source_namespace: Space
+    ) -> None:
         """Choose the key under which to import each result of a cached function.
 
-        One call has several alternative keys (variants), for results that were computed from
-        different inputs, such as files. The result gets the first free key. It is skipped as
-        already present if a stored variant has the same inputs, and refused if no key is free.
+        One call has several alternative keys, so that it can keep results that were computed from
+        different inputs, such as two versions of a file. An imported result takes the first free
+        key of its call, unless the cache already has a result for the same inputs.
         """
-        results = [new for new in arrivals if parse_default_key(new.entry.key)]
-        stored = self._run(
-            variants.read_stored_variants(api, [result.encoded_key for result in results])
-        )
-        taken = {
-            key: None if self._run(_is_foreign(api, key, old)) else old.trace.inputs
-            for key, old in stored.items()
-        }
+        results = [item for item in items if parse_default_key(item.entry.key)]
+        inputs_by_taken_key = self._run(_read_inputs_of_stored_results(api, results))
+
         for result in results:
-            inputs = (traces.unpack_trace(result.entry.trace) or traces.Trace()).inputs
-            keys = variant_keys(result.encoded_key)
-            free = [key for key in keys if key not in taken]
-            if inputs in map(taken.get, keys):
-                result.fate = Fate.PRESENT
-                continue
-            if not free:
-                self._refuse(result, Fate.NO_ROOM, NO_VARIANT)
-                continue
-            result.encoded_key = free[0]
-            self._admit(result, source)  # now, so that a refused result leaves no gap
-            if result.fate is None:
-                taken[result.encoded_key] = inputs
+            inputs = _recorded_inputs(result.entry)
+            candidate_keys = variant_keys(result.encoded_key)
+            free_keys = [key for key in candidate_keys if key not in inputs_by_taken_key]
 
-    def _refuse(self, arrival: _Arrival, fate: Fate, reason: str) -> None:
-        arrival.fate = fate
-        if len(self._reasons) < MAX_REASONS:
-            self._reasons[reason] = None
-
-    def _note_progress(self, more_bytes: int) -> None:
-        self._progress("importing", (self._done_bytes + more_bytes) / self._archive.size_bytes)
+            if any(inputs_by_taken_key.get(key) == inputs for key in candidate_keys):
+                result.outcome = Outcome.PRESENT
+            elif not free_keys:
+                self._refuse(result, Outcome.NO_ROOM, NO_VARIANT)
+            else:
+                result.encoded_key = free_keys[0]
+                # Check this now, so that a refused result leaves its key free for the next one.
+                self._refuse_or_sign_pickle(result, source_namespace)
+                if result.outcome is None:
+                    inputs_by_taken_key[result.encoded_key] = inputs
 
     # --- pickles ----------------------------------------------------------------------------------
 
-    def _admit(self, arrival: _Arrival, source: Space) -> None:
-        """Refuse an untrusted pickle, and sign a trusted pickle again for this cache."""
-        entry = arrival.entry
+    def _refuse_or_sign_pickle(self, item: _ImportItem, source_namespace: Space) -> None:
+        """Refuse an untrusted pickle, and sign a trusted one for this cache."""
+        encoding = item.entry.encoding
         secret = self._api.options.secret
-        if entry.encoding in _UNSIGNED_PICKLES and not self._trusts:
-            self._refuse(arrival, Fate.UNTRUSTED, UNSIGNED)
-        elif entry.encoding == SIGNED and secret is None:
-            self._refuse(arrival, Fate.UNTRUSTED, NO_SECRET)
-        elif entry.encoding == SIGNED and secret is not None and not arrival.head:
-            self._sign(arrival, secret, source)
+
+        if encoding in _UNSIGNED_PICKLES:
+            if not self._trust_pickles:
+                self._refuse(item, Outcome.UNTRUSTED, UNSIGNED)
+        elif encoding == SIGNED:
+            if secret is None:
+                self._refuse(item, Outcome.UNTRUSTED, NO_SECRET)
+            elif item.new_signature is None:  # it may have been signed when its key was chosen
+                self._sign_again(item, secret, source_namespace)
+
+    def _sign_again(
+        self, item: _ImportItem, secret: signed.Secret, source_namespace: Space
+    ) -> None:
+        """Sign a pickle for its new cache key, or refuse it if its old signature is not trusted.
+
+        A signature covers the pickle, its cache key, and the list of inputs that the function has
+        read (its trace). It is therefore not valid in another namespace, or with another secret.
+        """
+        try:
+            client_keys = secret.keys()
+        except SerializationError as error:
+            self._refuse(item, Outcome.UNTRUSTED, f"{error}; set {signed.VARIABLE}")
+            return
+
+        entry = item.entry
+        if self._trust_pickles:
+            old_signer = None  # the old signature is not checked
+        else:
+            trusted_keys = {*client_keys, *self._other_trusted_keys}
+            old_binding = signed.Binding(source_namespace.encode_key(entry.key), entry.trace)
+            old_signer = (trusted_keys, old_binding)
+
+        # The trace ends with a signature of its own, which must be replaced too.
+        signing_key = client_keys[0]
+        new_trace = signed_trace(signing_key, entry.key, entry.trace[:-SIGNATURE_BYTES])
+        new_binding = signed.Binding(item.encoded_key, new_trace)
+
+        try:
+            value = self._archive.value_of(entry)
+            item.new_signature = signed.replace_signature(
+                value, old_signer, signing_key, new_binding
+            )
+            item.entry = replace(entry, trace=new_trace)
+        except SerializationError:
+            self._refuse(item, Outcome.UNTRUSTED, OTHER_SECRET)
 
     @cached_property
-    def _users_keys(self) -> tuple[bytes, ...]:
-        """The user's other signing keys, whose signatures are trusted too.
+    def _other_trusted_keys(self) -> list[bytes]:
+        """The user's signing keys besides the client's own, whose signatures we trust too.
 
         They are the secret of the user's local caches and, when importing into a local cache, the
-        secret in the environment's cluster credentials.
+        secret in the cluster credentials from the environment.
         """
-        local = self._api.store.directory
-        from_credentials = b""
-        with suppress(ValueError):  # a damaged line has no secret
-            from_credentials = hmac_key_in(credentials_in(os.environ)) if local else b""
-        return (*existing_keys(local), *filter(None, [from_credentials]))
+        local_directory = self._api.store.directory
 
-    def _sign(self, arrival: _Arrival, secret: signed.Secret, source: Space) -> None:
-        try:
-            keys = secret.keys()
-        except SerializationError as error:
-            return self._refuse(arrival, Fate.UNTRUSTED, f"{error}; set {signed.VARIABLE}")
-        entry = arrival.entry
-        old = signed.Binding(source.encode_key(entry.key), entry.trace)
-        origin = None if self._trusts else ({*keys, *self._users_keys}, old)
-        # The pickle's signature vouches for its trace, so the new readers may follow that, too.
-        trace = signed_trace(keys[0], entry.key, entry.trace[:-SIGNATURE_BYTES])
-        new = signed.Binding(arrival.encoded_key, trace)
-        try:
-            arrival.head = signed.replace_signature(
-                self._archive.value_of(entry), origin, keys[0], new
-            )
-            arrival.entry = replace(entry, trace=trace)
-        except SerializationError:
-            self._refuse(arrival, Fate.UNTRUSTED, OTHER_SECRET)
-        return None
+        cluster_key = None
+        if local_directory:
+            with suppress(ValueError):  # malformed credentials contain no secret
+                cluster_key = hmac_key_in(credentials_in(os.environ))
+
+        keys = list(existing_keys(local_directory))
+        if cluster_key:
+            keys.append(cluster_key)
+        return keys
 
     # --- writes -----------------------------------------------------------------------------------
 
-    def _metadata(self, retention: Retention) -> Metadata:
-        """Return metadata that preserves an archived value's computing time and durability.
+    def _base_metadata(self, retention: Retention) -> Metadata:
+        """Return metadata that preserves an archived value's computing time and persistence."""
+        return Metadata(
+            cost_s=retention.cost_s, is_optional=True, persist=self._should_persist(retention)
+        )
 
-        If the importing client has ``persist=True``, every value is made to survive a crash.
+    def _should_persist(self, retention: Retention) -> bool:
+        """Return whether a value was persistent before, or the client makes all values so."""
+        return retention.is_persistent or bool(self._api.options.persist)
+
+    def _store_notes(self, api: Api, batch: Batch) -> Procedure[None]:
+        """Store a batch's bookkeeping entries about cached functions, unless they already exist."""
+        notes = [note for note in batch.notes if not note.retention.is_expired]
+        if not notes:
+            return
+
+        keys = [entry_keys.note_key(api.space.name, note.name) for note in notes]
+        values = [note.value for note in notes]
+        flags = [api.add_storage_flags(RAW, self._base_metadata(note.retention)) for note in notes]
+
+        write = OnceStoreOp(Mode.ADD, keys, values, bytes(flags), None)
+        write.ttls = [note.retention.remaining_ttl_s for note in notes]
+        yield write
+
+    def _attach_metadata(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
+        """Give each item the metadata to store with it, including a token for each of its tags.
+
+        A value is valid as long as its tags' tokens exist in the cache. We use this cache's tokens,
+        because restoring the exported ones could revive other values that were invalidated.
         """
-        persist = retention.is_persistent or bool(self._api.options.persist)
-        return Metadata(cost_s=retention.cost_s, is_optional=True, persist=persist)
+        tokens_by_tag = yield from self._get_or_create_tag_tokens(api, items)
 
-    def _add_notes(self, api: Api, batch: Batch) -> Procedure[None]:
-        if notes := [note for note in batch.notes if not note.retention.is_expired]:
-            keys = [entry_keys.note_key(api.space.name, note.name) for note in notes]
-            flags = bytes(
-                api.add_storage_flags(RAW, self._metadata(note.retention)) for note in notes
-            )
-            add = OnceStoreOp(Mode.ADD, keys, [note.value for note in notes], flags, None)
-            add.ttls = [note.retention.left_s for note in notes]
-            yield add
+        for item in items:
+            entry = item.entry
+            if any(tag not in tokens_by_tag for tag in entry.tags):
+                self._refuse(item, Outcome.NO_ROOM, NO_ROOM)
+                continue
 
-    def _add_tokens(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-        """Set each imported entry's metadata, with this cache's validity tokens for its tags.
-
-        The source's tokens are never restored: that would also revive the entries of this cache
-        that were invalidated by a token's removal.
-        """
-        ids = tuple({tag for arrival in arrivals for tag in arrival.entry.tags})
-        persist = any(self._metadata(arrival.entry.retention).persist for arrival in arrivals)
-        shared = yield from api.tags.add_tokens_by_id(ids, Metadata(), persist)
-        if shared is not None and persist and not shared.has_persistent_tokens:
-            yield from api.tags.persist(shared.tokens)
-        tokens = dict(zip(ids, shared.tokens, strict=True)) if shared else {}
-        for arrival in arrivals:
-            entry = arrival.entry
-            if entry.tags and shared is None:
-                self._refuse(arrival, Fate.NO_ROOM, NO_ROOM)
-            arrival.metadata = self._metadata(entry.retention)._replace(
-                tokens=tuple(tokens[tag] for tag in entry.tags if tag in tokens),
+            item.metadata = self._base_metadata(entry.retention)._replace(
+                tokens=tuple(tokens_by_tag[tag] for tag in entry.tags),
                 keeps_cost=entry.keeps_cost,
                 trace=entry.trace,
             )
 
-    def _add_values(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-        small: _Encoded = []
-        for arrival in arrivals:
-            encoded = self._encoded(api, arrival)
-            data, arrival.flags = api.build_entry(*encoded, arrival.metadata, is_bulk=True)
-            arrival.record = _record_of(api, arrival)
-            if isinstance(data, Large) or arrival.has_manifest:
-                yield from self._add_alone(api, arrival, data)
-            else:
-                small.append((arrival, data))
-        for mode, together in _in_writes(small):
-            yield from self._add_together(mode, together)
-        for arrival, data in small:
-            if arrival.fate is None:  # the invalid entry that it was to replace has changed or gone
-                yield from self._add_alone(api, arrival, data)
+    def _get_or_create_tag_tokens(
+        self, api: Api, items: Sequence[_ImportItem]
+    ) -> Procedure[dict[bytes, tuple[bytes, bytes]]]:
+        """Return this cache's validity token for each tag of the items, creating missing tokens.
 
-    def _encoded(self, api: Api, arrival: _Arrival) -> tuple[bytes | Large, int]:
-        value = self._archive.value_of(arrival.entry)
-        head = arrival.head
-        encoding = arrival.entry.encoding
-        if isinstance(value, bytes):
-            return as_entry((head + value[len(head) :],), encoding, api.values.max_entry_bytes)
-        pieces = _Pieces(value, head, self._note_progress)
-        return Large(pieces, encoding), ENVELOPE
-
-    def _add_alone(self, api: Api, arrival: _Arrival, data: bytes | Large) -> Procedure[None]:
-        retention = arrival.entry.retention
-        if retention.is_expired:  # it expired while earlier values were uploaded
-            arrival.fate = Fate.EXPIRED
-            return
-        key = arrival.encoded_key
-        ttl_s = api.ttl_of(retention.left_s)
-        if isinstance(data, Large):
-            add = api.store_large_if(
-                Mode.ADD, key, data, arrival.flags, ttl_s, attachment=arrival.record
-            )
-        else:
-            add = api.add_entry(key, ttl_s, arrival.flags, data, arrival.record)
-        try:
-            version = yield from add
-            arrival.fate = Fate.IMPORTED if version else Fate.PRESENT
-        except (Unavailable, ValueTooLarge) as error:
-            if not (isinstance(error, NotKept | ValueTooLarge) or str(error) == NO_ROOM):
-                raise
-            self._refuse(arrival, Fate.NO_ROOM, str(error))
-        if isinstance(value := self._archive.value_of(arrival.entry), LargeValue):
-            self._done_bytes += len(value)
-
-    def _add_together(self, mode: Mode, small: _Encoded) -> Procedure[None]:
-        """Import small values in one write, which overwrites nothing that was stored meanwhile."""
-        arrivals = [arrival for arrival, _ in small]
-        keys = [arrival.encoded_key for arrival in arrivals]
-        flags = bytes(arrival.flags for arrival in arrivals)
-        write = OnceStoreOp(mode, keys, [data for _, data in small], flags, None)
-        write.ttls = [arrival.entry.retention.left_s for arrival in arrivals]
-        write.each_expected = [arrival.dead_version for arrival in arrivals]
-        write.attachments = [arrival.record for arrival in arrivals if arrival.record]
-        yield write
-        for arrival, version in zip(arrivals, write.versions, strict=True):
-            if version == UNSTORED:
-                self._refuse(arrival, Fate.NO_ROOM, NO_ROOM)
-            elif version or mode is Mode.ADD:
-                arrival.fate = Fate.IMPORTED if version else Fate.PRESENT
-
-    def _count_evicted(self, api: Api, added: Sequence[_Added]) -> None:
-        """Correct the counts for imported values that have already been evicted or have expired.
-
-        A full cache makes room for a value by evicting another, possibly from the same import.
+        The result is empty if the cache has no room for the tokens.
         """
-        for start in range(0, len(added), container.MAX_ENTRIES):
-            batch = added[start : start + container.MAX_ENTRIES]
-            _, are_there = self._run(
-                catalog.peek_results(api, [entry.encoded_key for entry in batch])
-            )
-            for entry, is_there in zip(batch, are_there, strict=True):
-                if not is_there:
-                    self._counts[Fate.IMPORTED] -= 1
-                    self._counts[Fate.EXPIRED if entry.retention.is_expired else Fate.NO_ROOM] += 1
-                if not (is_there or entry.retention.is_expired):
-                    self._reasons[EVICTED] = None
+        tag_ids = tuple({tag for item in items for tag in item.entry.tags})
+        must_persist = any(self._should_persist(item.entry.retention) for item in items)
+
+        metadata = yield from api.tags.add_tokens_by_id(tag_ids, Metadata(), must_persist)
+        if metadata is None:
+            return {}
+
+        # A value would not survive a crash if the tokens of its tags were lost.
+        if must_persist and not metadata.has_persistent_tokens:
+            yield from api.tags.persist(metadata.tokens)
+        return dict(zip(tag_ids, metadata.tokens, strict=True))
+
+    def _store_values(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
+        """Store the items' values: large ones one at a time, and small ones in bulk."""
+        small_values: list[_SmallValue] = []
+        for item in items:
+            data, flags = self._load_value(api, item)
+            data, item.flags = api.build_entry(data, flags, item.metadata, is_bulk=True)
+            item.record = _make_catalog_record(api, item)
+
+            if isinstance(data, Large) or item.replaces_large_value:
+                yield from self._store_single(api, item, data)
+            else:
+                small_values.append(_SmallValue(item, data))
+
+        for write in _group_into_writes(small_values):
+            yield from self._store_in_bulk(write)
+
+        # An item is still undecided if the invalidated entry that it was meant to replace has
+        # changed or disappeared in the meantime.
+        for item, data in small_values:
+            if item.outcome is None:
+                yield from self._store_single(api, item, data)
+
+    def _load_value(self, api: Api, item: _ImportItem) -> tuple[bytes | Large, int]:
+        """Return an item's value from the archive, with its new signature if any, and its flags."""
+        value = self._archive.value_of(item.entry)
+        encoding = item.entry.encoding
+
+        if isinstance(value, LargeValue):  # it is read from the file during the upload
+            chunks = _LazyChunks(value, item.new_signature, self._report_progress)
+            return Large(chunks, encoding), ENVELOPE
+
+        data = _apply_signature(value, item.new_signature)
+        return as_entry((data,), encoding, api.values.max_entry_bytes)
+
+    def _store_single(self, api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[None]:
+        """Store one value unless its key already has a valid one, and set the item's outcome."""
+        if item.entry.retention.is_expired:  # it has expired while earlier values were uploaded
+            item.outcome = Outcome.EXPIRED
+            return
+
+        try:
+            new_version = yield from _add_if_absent(api, item, data)
+            item.outcome = Outcome.IMPORTED if new_version else Outcome.PRESENT
+        except (Unavailable, ValueTooLarge) as error:
+            if not _is_lack_of_room(error):
+                raise
+            self._refuse(item, Outcome.NO_ROOM, str(error))
+
+        # Small values count towards the progress as part of their batch.
+        value = self._archive.value_of(item.entry)
+        if isinstance(value, LargeValue):
+            self._finished_bytes += len(value)
+
+    def _store_in_bulk(self, bulk: _BulkWrite) -> Procedure[None]:
+        """Store small values with one request, without overwriting anything stored meanwhile.
+
+        If a compare-and-set fails, the item's outcome stays undecided, so that it is tried again.
+        """
+        items = [value.item for value in bulk.values]
+        keys = [item.encoded_key for item in items]
+        datas = [value.data for value in bulk.values]
+        flags = bytes(item.flags for item in items)
+
+        write = OnceStoreOp(bulk.mode, keys, datas, flags, None)
+        write.ttls = [item.entry.retention.remaining_ttl_s for item in items]
+        write.each_expected = [item.invalid_version for item in items]
+        write.attachments = [item.record for item in items if item.record]
+        yield write
+
+        for item, new_version in zip(items, write.versions, strict=True):
+            if new_version == UNSTORED:
+                self._refuse(item, Outcome.NO_ROOM, NO_ROOM)
+            elif new_version:
+                item.outcome = Outcome.IMPORTED
+            elif bulk.mode is Mode.ADD:  # someone else has stored a value since we checked
+                item.outcome = Outcome.PRESENT
+
+    def _recount_vanished_values(self, api: Api, imported_keys: Sequence[_ImportedKey]) -> None:
+        """Correct the counts for imported values that have already been evicted or have expired."""
+        for start in range(0, len(imported_keys), container.MAX_ENTRIES):
+            batch = imported_keys[start : start + container.MAX_ENTRIES]
+            keys = [imported.encoded_key for imported in batch]
+            _peek, existence_flags = self._run(catalog.peek_results(api, keys))
+
+            for imported, still_exists in zip(batch, existence_flags, strict=True):
+                if still_exists:
+                    continue
+
+                self._counts[Outcome.IMPORTED] -= 1
+                if imported.retention.is_expired:
+                    self._counts[Outcome.EXPIRED] += 1
+                else:
+                    self._counts[Outcome.NO_ROOM] += 1
+                    self._add_reason(EVICTED)
 
 
-def _is_foreign(api: Api, encoded_key: bytes, stored: variants.StoredVariant) -> Procedure[bool]:
-    """Return whether a result is a pickle that this client's secret has not signed.
+def _undecided(items: Sequence[_ImportItem]) -> list[_ImportItem]:
+    return [item for item in items if item.outcome is None]
 
-    A large pickle is downloaded for this, because its signature covers all of it.
+
+def _recorded_inputs(entry: Entry) -> object:
+    """Return the files and variables that a cached function read to compute an archived result."""
+    trace = traces.unpack_trace(entry.trace) or traces.Trace()
+    return trace.inputs
+
+
+def _read_inputs_of_stored_results(
+    api: Api, results: Sequence[_ImportItem]
+) -> Procedure[dict[bytes, object]]:
+    """Find the results that the cache already has for the same calls as ``results``.
+
+    Returns:
+        For the key of each stored result, the files and variables that it was computed from. A
+        pickle that this client would not load maps to None, so that it matches no imported result.
     """
-    metadata, data, flags = stored.entry
-    if (secret := api.options.secret) is None:
+    keys = [result.encoded_key for result in results]
+    stored_results = yield from variants.read_stored_variants(api, keys)
+
+    inputs_by_key: dict[bytes, object] = {}
+    for key, stored in stored_results.items():
+        is_untrusted = yield from _has_untrusted_signature(api, key, stored)
+        inputs_by_key[key] = None if is_untrusted else stored.trace.inputs
+    return inputs_by_key
+
+
+def _has_untrusted_signature(
+    api: Api, encoded_key: bytes, stored: variants.StoredVariant
+) -> Procedure[bool]:
+    """Return whether a stored result is a pickle whose signature this client cannot verify."""
+    secret = api.options.secret
+    if secret is None:
         return False
-    binding = signed.Binding(encoded_key, metadata.trace)
+
+    entry = stored.entry
+    binding = signed.Binding(encoded_key, entry.metadata.trace)  # what the signature also covers
     try:
-        if flags == SIGNED:
-            signed.verify(data, secret, binding)
-        elif flags == MANIFEST and (manifest := read_manifest(data)).flags == SIGNED:
-            download = api.store.download(stored.read, encoded_key, manifest)
-            signed.verify((yield from download.whole(is_writable=True)), secret, binding)
+        if entry.flags == SIGNED:
+            signed.verify(entry.data, secret, binding)
+        elif entry.flags == MANIFEST:
+            # A large pickle has to be downloaded, because its signature covers all of its bytes.
+            manifest = read_manifest(entry.data)
+            if manifest.flags == SIGNED:
+                download = api.store.download(stored.read, encoded_key, manifest)
+                data = yield from download.whole(is_writable=True)
+                signed.verify(data, secret, binding)
     except (SerializationError, PartGone, MemoryError):
         return True
     return False
 
 
-def _with_fate(arrivals: Sequence[_Arrival], fate: Fate | None) -> list[_Arrival]:
-    return [arrival for arrival in arrivals if arrival.fate is fate]
+def _skip_existing_keys(api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
+    """Mark the items whose keys already have a valid value, so that they are not imported.
 
-
-def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
-    return _with_fate(arrivals, None)
-
-
-def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-    """Mark the archived entries whose keys already have a valid value, so they are skipped.
-
-    A value with an invalidated tag or a missing file does not count. Its version is recorded, so
-    that the import can replace it by a compare-and-set.
+    A value with an invalidated tag or a missing part is not valid. Its version is recorded, so that
+    the import can replace it with a compare-and-set.
     """
-    if not arrivals:
+    if not items:
         return
-    peek, are_there = yield from catalog.peek_results(
-        api, [arrival.encoded_key for arrival in arrivals]
-    )
-    heads = {at: head for at, head in enumerate(peek.heads) if head and are_there[at]}
-    valid = yield from api.tags.filter_valid(heads, inf)
-    for at, arrival in enumerate(arrivals):
-        if are_there[at] and (at in valid or at not in heads):
-            arrival.fate = Fate.PRESENT
-        arrival.dead_version = peek.versions[at]
-        arrival.has_manifest = is_manifest(peek.heads[at], peek.flags[at])
+
+    keys = [item.encoded_key for item in items]
+    peek, is_complete = yield from catalog.peek_results(api, keys)
+
+    # Only a value that has a header can have tags, which may have been invalidated.
+    headers = {
+        index: header for index, header in enumerate(peek.heads) if header and is_complete[index]
+    }
+    with_valid_tags = yield from api.tags.filter_valid(headers, inf)
+
+    for index, item in enumerate(items):
+        is_invalidated = index in headers and index not in with_valid_tags
+        if is_complete[index] and not is_invalidated:
+            item.outcome = Outcome.PRESENT
+        item.invalid_version = peek.versions[index]
+        item.replaces_large_value = is_manifest(peek.heads[index], peek.flags[index])
 
 
-def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
-    entry = arrival.entry
-    if not (record := parse_entry(Record, entry.record)):
-        return None
-    tokens = in_envelope(b"", RAW, arrival.metadata._replace(trace=b""))
-    key = arrival.encoded_key.removeprefix(api.space.prefix)
-    moved = replace(record, namespace=api.space.name, key=key, tokens=tokens)
-    return catalog.attachment_of(moved, entry.retention.left_s)
+def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
+    """Return the record that lists an imported result under its cached function, if it has one.
 
-
-def _in_writes(small: _Encoded) -> list[tuple[Mode, _Encoded]]:
-    """Group small imported values into batches that can each be sent as one write.
-
-    A batch either adds absent keys or replaces invalidated entries. Either none of its values has a
-    bookkeeping record attached, or all do, with about MAX_ATTACHED_BYTES in total at most.
+    The archived record is updated with the result's new namespace, key and tag tokens.
     """
-    writes: dict[tuple[Mode, int | None], _Encoded] = {}
-    attached_bytes = 0
-    for arrival, data in small:
-        portion = None
-        if arrival.record:
-            attached_bytes += len(arrival.record.value)
-            portion = attached_bytes // MAX_ATTACHED_BYTES
-        mode = Mode.CAS if arrival.dead_version else Mode.ADD
-        writes.setdefault((mode, portion), []).append((arrival, data))
-    return [(mode, together) for (mode, _), together in writes.items()]
+    archived_record = parse_entry(Record, item.entry.record)
+    if not archived_record:
+        return None
+
+    # A record stores its tokens in the form of an empty value that has the result's tags.
+    metadata_without_trace = item.metadata._replace(trace=b"")
+    record = replace(
+        archived_record,
+        namespace=api.space.name,
+        key=item.encoded_key.removeprefix(api.space.prefix),
+        tokens=in_envelope(b"", RAW, metadata_without_trace),
+    )
+    return catalog.attachment_of(record, item.entry.retention.remaining_ttl_s)
 
 
-class _Pieces(Sequence[bytes]):
+def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:
+    """Store a value unless its key has a valid one. Return the new version, or 0 if it has."""
+    ttl_s = api.ttl_of(item.entry.retention.remaining_ttl_s)
+    if isinstance(data, Large):
+        return api.store_large_if(
+            Mode.ADD, item.encoded_key, data, item.flags, ttl_s, attachment=item.record
+        )
+    return api.add_entry(item.encoded_key, ttl_s, item.flags, data, item.record)
+
+
+def _is_lack_of_room(error: Exception) -> bool:
+    """Return whether a write has failed because the cache is too small, rather than unreachable."""
+    return isinstance(error, NotKept | ValueTooLarge) or str(error) == NO_ROOM
+
+
+def _group_into_writes(values: Sequence[_SmallValue]) -> list[_BulkWrite]:
+    """Group small values so that each group can be stored with one request.
+
+    A request either adds absent keys or replaces invalidated entries. Values that have a catalog
+    record attached are sent apart from the others, about `MAX_ATTACHED_BYTES` of records at a time.
+    """
+    writes: dict[tuple[Mode, int | None], _BulkWrite] = {}
+    total_record_bytes = 0
+    for value in values:
+        mode = Mode.CAS if value.item.invalid_version else Mode.ADD
+
+        record_group = None
+        if value.item.record:
+            total_record_bytes += len(value.item.record.value)
+            record_group = total_record_bytes // MAX_ATTACHED_BYTES
+
+        write = writes.setdefault((mode, record_group), _BulkWrite(mode, values=[]))
+        write.values.append(value)
+    return list(writes.values())
+
+
+def _apply_signature(data: bytes, new_signature: bytes | None) -> bytes:
+    """Replace the signature at the start of a pickle. Without a new one, return ``data`` as is."""
+    if new_signature is None:
+        return data
+    return new_signature + data[len(new_signature) :]
+
+
+class _LazyChunks(Sequence[bytes]):
     """A large archived value as a sequence of buffers, each read from the file on demand.
 
-    An upload iterates over the buffers to add up their sizes, and indexes those that it sends.
+    An upload iterates over the buffers to add up their sizes, and then indexes those that it sends.
+    That is why only indexing reports progress.
     """
 
-    def __init__(self, value: LargeValue, head: bytes, progress: Callable[[int], None]) -> None:
+    def __init__(
+        self, value: LargeValue, new_signature: bytes | None, progress: Callable[[int], None]
+    ) -> None:
         self._value = value
-        self._head = head
+        self._new_signature = new_signature
         self._progress = progress
-        self._starts = range(0, len(value), PIECE_BYTES)
-        self._sent: set[int] = set()
+        self._offsets = range(0, len(value), PIECE_BYTES)
+        self._sent_indexes: set[int] = set()
 
     def __len__(self) -> int:
-        return len(self._starts)
+        return len(self._offsets)
 
     def __iter__(self) -> Iterator[bytes]:
-        return map(self._read, self._starts)
+        return (self._read_chunk(offset) for offset in self._offsets)
 
     def __getitem__(self, index: Any) -> Any:
-        piece = self._read(self._starts[index])
-        self._progress(len(self._sent) * PIECE_BYTES)
-        self._sent.add(index)
-        return piece
+        chunk = self._read_chunk(self._offsets[index])
+        self._progress(len(self._sent_indexes) * PIECE_BYTES)
+        self._sent_indexes.add(index)
+        return chunk
 
-    def _read(self, start: int) -> bytes:
-        piece = self._value[start : start + PIECE_BYTES]
-        return piece if start else self._head + piece[len(self._head) :]
+    def _read_chunk(self, offset: int) -> bytes:
+        chunk = self._value[offset : offset + PIECE_BYTES]
+        if offset == 0:
+            return _apply_signature(chunk, self._new_signature)
+        return chunk
