@@ -22,10 +22,12 @@ from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
+    ANY_MEMBER,
     CLIENT_ID_BYTES,
     Fields,
     Hello,
     Kind,
+    Recipient,
     Request,
     Result,
     StatusQuery,
@@ -34,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
+from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import NodeKeys, load_node_keys
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys
@@ -130,6 +133,7 @@ def run_node(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)
     log_to_stderr(settings.id if settings.shard_of else "")
+    _log_memory(settings)
     node = Node(settings, lambda: ready())
     gc.freeze()  # with the node's tables, which may be long by the first young collections
     supervisor = Supervisor(os.environ, node.control.life)
@@ -155,6 +159,18 @@ def run_node(
     if finish.refusal:
         raise Dismissed(finish.refusal)
     return 0 if finish.ok else 1
+
+
+def _log_memory(settings: NodeSettings) -> None:
+    """Log what the memory limit means for this node. The first shard speaks for all."""
+    budget = settings.memory
+    if budget.size_bytes is None or settings.id != settings.key_name:
+        return
+    if shortage := budget.shortage:
+        problem = shortage.describe(settings.id)
+        log.warning("memory_limit_too_low", problem=problem, remedy=shortage.advice)
+    else:
+        log.info("memory_budget", for_buffers=short_size(budget.size_bytes))
 
 
 def wait_for_end(node: Node) -> None:
@@ -248,10 +264,13 @@ class Node:
 
     def _ask_statuses(self, members: tuple[Member, ...], keys: CurveKeys | None) -> None:
         """Tell the control worker the statuses of those members that answer in time."""
+        founded = self.control.view().map.founded
         statuses = {}
         for member in members:
             with suppress(TierclusterError, ValueError, zmq.ZMQError):
-                answer = _request(member.address, Kind.STATUS, StatusQuery(), keys)
+                answer = _request(
+                    member.address, Kind.STATUS, StatusQuery(), keys, (member.id, founded)
+                )
                 statuses[member.id] = decode_status(answer)
         self.control.inbox.tell(StatusesHeard(statuses))
 
@@ -509,9 +528,11 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
     return "", TierMap()
 
 
-def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
+def _request(
+    address: str, kind: Kind, fields: Fields, keys: CurveKeys | None, to: Recipient = ANY_MEMBER
+) -> Result | None:
     """Send one request to the node at this address, and return its answer; None if none comes."""
-    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields)
+    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields, to=to)
     context = new_context()
     until = monotonic() + HELLO_S
     is_sent = False
