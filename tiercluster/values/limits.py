@@ -7,4 +7,6 @@ MAX_COST_S = 10**9  # the longest computing time that is recorded for a value: 3
 # The TTL of the placeholder for a running computation. A result that takes longer is not stored.
 CLAIM_S = 86_400.0
 MAX_TTL_S = 10**15  # 30 million years
-MAX_VARIANTS = 4  # how many results are kept for one call of a cached function, for different inputs
+MAX_VARIANTS = (
+    4  # how many results are kept for one call of a cached function, for different inputs
+)

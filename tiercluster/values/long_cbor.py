@@ -139,7 +139,9 @@ class Encoder:
                 check(data)
                 yield data
 
-    def _encode_in_batches(self, items: Sequence[Any], check: Callable[[bytes], None]) -> Iterator[Piece]:
+    def _encode_in_batches(
+        self, items: Sequence[Any], check: Callable[[bytes], None]
+    ) -> Iterator[Piece]:
         """Yield the CBOR of a container's items, as one piece for each batch of items.
 
         The size of an item is unknown until it is encoded, so the number of items in a batch adapts

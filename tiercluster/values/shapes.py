@@ -623,7 +623,7 @@ def _make_time(cls: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
     return naive.replace(tzinfo=zone, fold=require_type(int, fold))
 
 
-def has_true_key(zone: ZoneInfo) -> bool:
+def _is_identified_by_key(zone: ZoneInfo) -> bool:
     """Return whether the zone's key identifies it. A zone loaded from a file may have any key."""
     try:
         ZoneInfo.__reduce__(zone)  # This fails for a zone that was loaded from a file.
@@ -633,7 +633,7 @@ def has_true_key(zone: ZoneInfo) -> bool:
 
 
 def _zone_components(zone: ZoneInfo) -> list[str]:
-    if not has_true_key(zone):
+    if not _is_identified_by_key(zone):
         raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
     return [_checked_zone_name(zone.key)]
 

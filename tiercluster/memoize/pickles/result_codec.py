@@ -192,17 +192,17 @@ class ResultCodec(ValueCodec):
 
         def sign(trace: bytes) -> tuple[bytes | Large, int]:
             buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
-            return self._assembled(buffers, SIGNED)
+            return self._assemble_entry(buffers, SIGNED)
 
         return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
 
-    def _assembled(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
+    def _assemble_entry(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
         """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
         total_bytes = sum(map(len, buffers))
         are_buffers_large = total_bytes >= len(buffers) * MIN_UNJOINED_BYTES
         if are_buffers_large and total_bytes <= self.max_entry_bytes:
             return Large(buffers, flags, may_be_entry=True), ENVELOPE
-        return super()._assembled(buffers, flags)
+        return super()._assemble_entry(buffers, flags)
 
     def _require_secret(self) -> Secret:
         """Return the secret for signing pickles. Raise SerializationError if it is unavailable."""
