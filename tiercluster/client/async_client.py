@@ -296,9 +296,8 @@ class AsyncClient(BaseClient[AsyncConnection]):
         ``default`` may also be a coroutine function. A background thread renews the lock, even
         while the event loop is blocked. See `Client.get_or_set`.
         """
-        return await self._run(
-            get_or_set(self._api, key, default, ttl, lock, tags, persist=persist)
-        )
+        procedure = get_or_set(self._api, key, default, ttl, lock, tags, persist=persist)
+        return await self._run(procedure)
 
     # --- the whole namespace --------------------------------------------------------------------
 

@@ -106,10 +106,10 @@ class Client(BaseClient[Connection]):
             `get_or_set` run without the cache, and all other calls raise the error. With
             ``"raise"``, all calls wait up to ``timeout`` for nodes to return, and then raise.
             ``"miss"`` is like ``"compute"``, but reads return their default and writes return
-            False. If a delete or an overwrite fails, the client keeps trying to delete the key in
-            the background. With ``"miss"``, only cached functions and `get_or_set` wait longer than
-            ``timeout`` for a busy disk. Other calls also give up on a large value if less than
-            1 MiB of it is transferred per ``timeout``.
+            False. If a delete or an overwrite fails, the client retries it in the background, as a
+            delete, until the cluster confirms it. With ``"miss"``, only cached functions and
+            `get_or_set` wait longer than ``timeout`` for a busy disk, and other calls give up on a
+            large value if less than 1 MiB of it is transferred per ``timeout``.
         disk_cache: A directory on a local disk, in which to keep a copy of each value above 4 MiB
             that is read. Later reads only ask the cluster whether the copy is current, and then
             map it into memory. All processes of a user can share the directory. If the directory

@@ -57,11 +57,11 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Connection | AsyncConnection)
 ClientT = TypeVar("ClientT", bound="BaseClient[Any]")
 
-# In a local cache, a larger value is always a file; for smaller ones see `Store.prefers_file`.
+# A local cache always stores a larger value as a file. For smaller ones, see `Store.prefers_file`.
 MAX_LOCAL_ENTRY_BYTES = 2**20
 
-# Whether plain calls wait for unreachable or busy nodes. An error may end a job, so it is raised
-# only after the timeout that the user has allowed.
+# Whether calls such as `get` and `set` wait for unreachable or busy nodes. A raised error may end
+# the user's job, so calls that raise first wait out the timeout that the user has allowed.
 _PATIENCE = {
     OnError.MISS: Patience.HURRIED,
     OnError.COMPUTE: Patience.ONCE,
