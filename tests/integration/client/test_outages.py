@@ -18,7 +18,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.calls import breaker
+from tiercluster.calls import breaker_state
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 NOBODY = "127.0.0.1:1"
@@ -28,7 +28,7 @@ Log = pytest.LogCaptureFixture
 
 @pytest.fixture(autouse=True)
 def short_cooldown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(breaker, "COOLDOWN_S", 0.05)
+    monkeypatch.setattr(breaker_state, "COOLDOWN_S", 0.05)
 
 
 @pytest.fixture(params=[Client, AsyncClient])
