@@ -22,7 +22,7 @@ import pyarrow.parquet
 import pytz
 
 Operation = Callable[[Any, Random], Any]
-ROWS = (*(0, 1, 2, 3, 6, 6, 6, 12, 12) * 3, 1030)  # the last is above SHORT_ROWS
+ROWS = (*(0, 1, 2, 3, 6, 6, 6, 12, 12) * 3, 1030)  # the last is above MIN_ROWS_TO_AVOID_COPY
 FAILURES = (Exception, polars.exceptions.PanicException)
 TEXTS = ("a", "b", "", "é", "a text that is too long to be inlined")
 FREQS = ("D", "h", "90min", "-1D", "B", "W-WED", "ME", "QS-FEB", "bh", "24h", "SME", "ms")

@@ -8,9 +8,11 @@ import pyarrow
 import pytest
 
 from tiercluster.values.arrays import ipc, of_pyarrow
-from tiercluster.values.arrays.of_pyarrow import LONG_ROWS, read_stream
+from tiercluster.values.arrays.of_pyarrow import MIN_ROWS_FOR_ASCII_CHECK, read_stream
 
-ASCII, ALL_VALID = b"ab" * LONG_ROWS, b"\xff" * LONG_ROWS
+ROWS = MIN_ROWS_FOR_ASCII_CHECK
+ASCII = b"ab" * ROWS
+ALL_VALID = b"\xff" * ROWS
 
 
 def stream_of(kind: str, data: bytes = ASCII, offset: int = 2, nulls: int = 0) -> memoryview:
@@ -18,7 +20,7 @@ def stream_of(kind: str, data: bytes = ASCII, offset: int = 2, nulls: int = 0) -
     offsets = array("i" if kind == "string" else "q", range(0, len(data) + 1, 2))
     offsets[1] = offset
     buffers = [*map(pyarrow.py_buffer, (ALL_VALID, offsets, data))]
-    column = pyarrow.Array.from_buffers(getattr(pyarrow, kind)(), LONG_ROWS, buffers, nulls)
+    column = pyarrow.Array.from_buffers(getattr(pyarrow, kind)(), ROWS, buffers, nulls)
     table, sink = pyarrow.table({"text": column}), pyarrow.BufferOutputStream()
     with pyarrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
@@ -31,7 +33,7 @@ def test_a_long_column_of_text_is_read_only_if_it_is_valid(
     kind: str, numpy: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(of_pyarrow, "numpy", numpy)
-    accents = "é".encode() * LONG_ROWS
+    accents = "é".encode() * ROWS
     assert read_stream(stream_of(kind))[0][-1].as_py() == "ab"
     assert read_stream(stream_of(kind, accents))[0][-1].as_py() == "é"
     for flawed in (
@@ -46,11 +48,17 @@ def test_a_long_column_of_text_is_read_only_if_it_is_valid(
             read_stream(flawed)
 
 
-def test_only_so_many_short_headers_are_remembered() -> None:
-    def remembered_after(name: str) -> int:
-        of_pyarrow.Stream(pyarrow.table({name: [1]})).buffers()
-        return memory.cache_info().currsize
+def test_only_a_limited_number_of_short_headers_is_cached() -> None:
+    header_cache = ipc._parse_header_cached  # noqa: SLF001 - it shows only in the memory used
+    header_cache.cache_clear()
 
-    (memory := ipc._remembered).cache_clear()  # noqa: SLF001 - it shows only in the memory used
-    assert remembered_after("a") == remembered_after("a" * ipc.MAX_REMEMBERED_BYTES) == 2
-    assert max(remembered_after(str(n)) for n in range(ipc.MAX_REMEMBERED)) == ipc.MAX_REMEMBERED
+    def cache_size_after_writing(column_name: str) -> int:
+        of_pyarrow.StreamSection(pyarrow.table({column_name: [1]})).buffers()
+        return header_cache.cache_info().currsize
+
+    # A table has two headers, for its schema and its batch. A long schema is not cached.
+    assert cache_size_after_writing("a") == 2
+    assert cache_size_after_writing("a" * ipc.MAX_CACHED_HEADER_BYTES) == 2
+
+    sizes = [cache_size_after_writing(str(number)) for number in range(ipc.MAX_CACHED_HEADERS)]
+    assert max(sizes) == ipc.MAX_CACHED_HEADERS

@@ -23,7 +23,7 @@ from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values import sections
 from tiercluster.values.arrays import of_pandas, of_polars
 from tiercluster.values.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
-from tiercluster.values.arrays.of_numpy import Npy
+from tiercluster.values.arrays.of_numpy import NpySection
 from tiercluster.values.arrays.of_pandas import MAX_LEVELS
 from tiercluster.values.serialization import Encoding, ValueCodec
 
@@ -250,7 +250,7 @@ def read(value, *files):
 
 
 def npy(array):
-    return b"".join(Npy(array).buffers())
+    return b"".join(NpySection(array).buffers())
 
 
 def stream(*tables, **options):
@@ -653,4 +653,4 @@ def test_polars_is_not_given_a_schema_whose_texts_are_not_utf8(field: pyarrow.Fi
         writer.write_table(table)
     forged = pyarrow.ipc.open_stream(sink.getvalue().replace(b"TEXT", b"\xff\xffXT")).read_all()
     with pytest.raises(ValueError, match="not written by polars"):
-        of_polars._frame(forged)  # noqa: SLF001 - a panic of polars is a ValueError, too
+        of_polars._from_arrow(forged)  # noqa: SLF001 - a panic of polars is a ValueError, too

@@ -1,11 +1,10 @@
-"""Checks that an Arrow IPC stream costs no more to read than its size suggests.
+"""Checks that an untrusted Arrow IPC stream costs no more to read than its size suggests.
 
 Arrow checks that a stream is well formed, but would inflate compressed buffers, call the code of
 extension types, and copy a name once for each of a million fields that point to it. So the headers
-of the messages are read here first, and the same checks decide what is written.
+of the messages are read here first. The same checks are applied to the streams that we write.
 
-The format: https://arrow.apache.org/docs/format/Columnar.html. The numbers of the slots are those
-of its Message.fbs and Schema.fbs.
+The format is described at https://arrow.apache.org/docs/format/Columnar.html.
 """
 
 from __future__ import annotations
@@ -19,244 +18,418 @@ from typing import Final, NamedTuple
 from tiercluster.values.allowed import check_dtype_names
 from tiercluster.values.sections import Buffer
 
-# Without a limit, a column of nulls could have any length in no bytes.
+# Without a limit, a column of nulls could have any length while taking no space.
 MAX_CELLS_PER_BYTE: Final = 16
-MAX_DICTIONARY_READS: Final = 256  # times the stream's size; each batch checks its dictionaries
+# Arrow validates the dictionaries again for each batch. This limits the bytes that it reads for
+# that, as a multiple of the stream's size.
+MAX_DICTIONARY_READS: Final = 256
 MAX_TYPE_DEPTH: Final = 32
-MAX_REMEMBERED: Final = 256  # the number of cached headers; each text column repeats a schema
-MAX_REMEMBERED_BYTES: Final = 4096  # a larger header is not cached
-_UNEXPECTED = "an Arrow stream has an unexpected message"
-_V5 = 4
-_SCHEMA = 1
-_DICTIONARY = 2
-_BATCH = 3
-_DECIMAL = 7
-_TIMESTAMP = 10
-_BINARY_VIEW = 23
-_STRING_VIEW = 24
-_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # of a decimal, by its bits
-# From Null to LargeList, without Union (14). Later come run-end encoding and the views.
-_ALLOWED_TYPES = frozenset((*range(1, 14), *range(15, 22)))
-_PREFIX = struct.Struct("<II")
-_CONTINUATION = 0xFFFFFFFF
-_PAIR = struct.Struct("<QQ")
+# Validated headers are cached, because every text column of pandas repeats the same schema.
+MAX_CACHED_HEADERS: Final = 256
+MAX_CACHED_HEADER_BYTES: Final = 4096
+
+# A header is a FlatBuffer, whose tables keep their attributes in numbered slots. The numbers come
+# from Arrow's Message.fbs and Schema.fbs, and the names read _<TABLE>_<ATTRIBUTE>.
+_MESSAGE_VERSION = 0
+_MESSAGE_HEADER_TYPE = 1
+_MESSAGE_HEADER = 2
+_MESSAGE_BODY_LENGTH = 3
+_MESSAGE_METADATA = 4
+_DICTIONARY_BATCH_ID = 0
+_DICTIONARY_BATCH_DATA = 1
+_DICTIONARY_BATCH_IS_DELTA = 2
+_BATCH_LENGTH = 0
+_BATCH_NODES = 1
+_BATCH_BUFFERS = 2
+_BATCH_COMPRESSION = 3
+_SCHEMA_ENDIANNESS = 0
+_SCHEMA_FIELDS = 1
+_SCHEMA_METADATA = 2
+_FIELD_NAME = 0
+_FIELD_TYPE_CODE = 2
+_FIELD_TYPE = 3
+_FIELD_DICTIONARY = 4
+_FIELD_CHILDREN = 5
+_FIELD_METADATA = 6
+_DICTIONARY_ENCODING_ID = 0
+_TIMESTAMP_TIMEZONE = 1
+_DECIMAL_SCALE = 1
+_DECIMAL_BIT_WIDTH = 2
+_METADATA_KEY = 0
+_METADATA_VALUE = 1
+
+# The values that those slots may hold.
+_VERSION_5 = 4
+_LITTLE_ENDIAN = 0
+_KIND_SCHEMA = 1
+_KIND_DICTIONARY = 2
+_KIND_BATCH = 3
+_TYPE_DECIMAL = 7
+_TYPE_TIMESTAMP = 10
+_TYPE_UNION = 14
+_TYPE_BINARY_VIEW = 23
+_TYPE_STRING_VIEW = 24
+# The types from Null (1) to LargeList (21). Higher codes are run-end encoding and the views.
+_ALLOWED_TYPES = frozenset(range(1, 22)) - {_TYPE_UNION}
+_DEFAULT_DECIMAL_BITS = 128
+_DECIMAL_DIGITS_BY_BITS = {32: 9, 64: 18, 128: 38, 256: 76}
+
+_UINT8 = struct.Struct("<B")
+_INT16 = struct.Struct("<h")
+_UINT16 = struct.Struct("<H")
+_INT32 = struct.Struct("<i")
+_UINT32 = struct.Struct("<I")
+_INT64 = struct.Struct("<q")
+_UINT64 = struct.Struct("<Q")
+_BUFFER_ENTRY = struct.Struct("<QQ")  # offset and size
+_NODE_ENTRY = struct.Struct("<QQ")  # length and number of nulls
+_MESSAGE_PREFIX = struct.Struct("<II")  # continuation marker and size of the header
+_CONTINUATION_MARKER = 0xFFFFFFFF
+_HEADER_ALIGNMENT = 8
+
 _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
+_UNEXPECTED_MESSAGE = "an Arrow stream has an unexpected message"
 
 
-def padding_needed(stream: Iterable[Buffer]) -> int:
-    """Validate an Arrow stream, and return how much padding its number of cells requires.
+def validate_stream(stream: Iterable[Buffer]) -> int:
+    """Validate the headers of an Arrow stream, and return how many bytes of padding it lacks.
 
-    Readers refuse more than MAX_CELLS_PER_BYTE, so that a few bytes cannot claim a huge table.
-
-    Returns:
-        The number of bytes to append after the end of the stream.
+    A stream may hold at most MAX_CELLS_PER_BYTE cells for each of its bytes, so that a few bytes
+    cannot describe a huge table. A writer appends the missing padding, and a reader refuses a
+    stream that lacks any.
 
     Raises:
         ValueError: The stream is unsafe to read for any other reason.
         struct.error: A header is malformed.
     """
-    source = _Source(stream)
-    cells = reads = 0
-    dictionaries: dict[int, int] = {}
-    for number, message in enumerate(_messages(source)):
-        cells += message.cells
-        if message.kind == _DICTIONARY:
-            dictionaries[message.dictionary] = message.body_bytes
-        elif message.kind == _BATCH:
-            reads += sum(dictionaries.values())
-        elif number:  # a second schema
-            raise ValueError(_UNEXPECTED)
-    if reads > MAX_DICTIONARY_READS * source.size_bytes:
+    reader = _StreamReader(stream)
+    cell_count = 0
+    dictionary_sizes: dict[int, int] = {}
+    dictionary_bytes_read = 0
+    for position, message in enumerate(_read_messages(reader)):
+        cell_count += message.cell_count
+        if message.dictionary_id is not None:
+            dictionary_sizes[message.dictionary_id] = message.body_bytes
+        elif message.kind == _KIND_BATCH:
+            # Arrow validates all the dictionaries again for each batch of rows.
+            dictionary_bytes_read += sum(dictionary_sizes.values())
+        elif position > 0:  # Only the first message may be a schema.
+            raise ValueError(_UNEXPECTED_MESSAGE)
+
+    if dictionary_bytes_read > MAX_DICTIONARY_READS * reader.size_bytes:
         raise ValueError("too many chunks share a large dictionary; call combine_chunks() first")
-    return max(0, cells // MAX_CELLS_PER_BYTE - source.size_bytes)
+
+    required_bytes = cell_count // MAX_CELLS_PER_BYTE
+    return max(0, required_bytes - reader.size_bytes)
+
+
+# --- Messages -------------------------------------------------------------------------------------
 
 
 class _Message(NamedTuple):
-    """The contents of a validated Arrow message header. ``dictionary`` is a dictionary's id."""
+    """What the validated header of an Arrow message says about the message's body."""
 
     kind: int
     body_bytes: int
-    cells: int = 0
-    dictionary: int = 0
+    cell_count: int = 0
+    dictionary_id: int | None = None  # set only if the message defines a dictionary
 
 
-def _messages(source: _Source) -> Iterator[_Message]:
+def _read_messages(reader: _StreamReader) -> Iterator[_Message]:
+    """Validate and yield the header of each message in a stream, skipping the bodies."""
     while True:
-        mark, size = _PREFIX.unpack(b"".join(source.take(_PREFIX.size)))
-        if mark != _CONTINUATION or size % 8:
+        marker, header_bytes = _MESSAGE_PREFIX.unpack(reader.read(_MESSAGE_PREFIX.size))
+        if marker != _CONTINUATION_MARKER or header_bytes % _HEADER_ALIGNMENT != 0:
             raise ValueError("a table is not an Arrow stream")
-        if not size:
+        if header_bytes == 0:  # An empty header ends the stream.
             return
-        header = b"".join(source.take(size))
-        message = (_remembered if size <= MAX_REMEMBERED_BYTES else _checked_message)(header)
-        source.take(message.body_bytes)
+
+        header = reader.read(header_bytes)
+        if header_bytes <= MAX_CACHED_HEADER_BYTES:
+            message = _parse_header_cached(header)
+        else:
+            message = _parse_header(header)
+
+        reader.skip(message.body_bytes)
         yield message
 
 
-def _checked_message(data: bytes) -> _Message:
-    message = _Header(data).table_at(0)
-    if message.number(0, "h") != _V5 or message.has(4):  # metadata once named a compression
+def _parse_header(header: bytes) -> _Message:
+    """Parse the header of a schema, dictionary or batch message; raise ValueError if unsafe."""
+    message = _FlatBuffer(header).read_root_table()
+    # Metadata is refused because older versions of Arrow used it to turn on compression.
+    if message.read_int(_MESSAGE_VERSION, _INT16) != _VERSION_5 or message.has(_MESSAGE_METADATA):
         raise ValueError("an Arrow message has another version, or metadata")
-    kind = message.number(1, "B")
-    header = message.table(2)
-    body_bytes = message.number(3, "Q")
-    if kind == _SCHEMA:
-        _check_schema(header)
+
+    kind = message.read_int(_MESSAGE_HEADER_TYPE, _UINT8)
+    content = message.read_table(_MESSAGE_HEADER)
+    body_bytes = message.read_int(_MESSAGE_BODY_LENGTH, _UINT64)
+
+    if kind == _KIND_SCHEMA:
+        _check_schema(content)
         return _Message(kind, body_bytes)
-    if kind == _DICTIONARY and not header.number(2, "B"):  # refuse deltas, which Arrow copies
-        cells = _cells(header.table(1), body_bytes)
-        return _Message(kind, body_bytes, cells, header.number(0, "q"))
-    if kind == _BATCH:
-        return _Message(kind, body_bytes, _cells(header, body_bytes))
-    raise ValueError(_UNEXPECTED)
+
+    if kind == _KIND_BATCH:
+        _check_buffers(content, body_bytes)
+        return _Message(kind, body_bytes, _count_cells(content))
+
+    # A delta extends an earlier dictionary. It is refused because Arrow would copy both.
+    if kind == _KIND_DICTIONARY and not content.read_int(_DICTIONARY_BATCH_IS_DELTA, _UINT8):
+        batch = content.read_table(_DICTIONARY_BATCH_DATA)
+        _check_buffers(batch, body_bytes)
+        cell_count = _count_cells(batch)
+        dictionary_id = content.read_int(_DICTIONARY_BATCH_ID, _INT64)
+        return _Message(kind, body_bytes, cell_count, dictionary_id)
+
+    raise ValueError(_UNEXPECTED_MESSAGE)
 
 
-_remembered = lru_cache(MAX_REMEMBERED)(_checked_message)
+_parse_header_cached = lru_cache(MAX_CACHED_HEADERS)(_parse_header)
 
 
-def _cells(batch: _Table, body_bytes: int) -> int:
-    if batch.has(3):
+def _check_buffers(batch: _FlatTable, body_bytes: int) -> None:
+    """Raise ValueError if the buffers of a record batch hold more data than its body's size."""
+    if batch.has(_BATCH_COMPRESSION):
         raise ValueError("compressed Arrow data is not allowed")
-    if sum(size for _, size in _PAIR.iter_unpack(batch.vector(2, _PAIR.size))) > body_bytes:
+
+    entries = batch.read_vector(_BATCH_BUFFERS, item_bytes=_BUFFER_ENTRY.size)
+    total_bytes = sum(size for _offset, size in _BUFFER_ENTRY.iter_unpack(entries))
+    if total_bytes > body_bytes:
         raise ValueError("the buffers of an Arrow batch overlap")
-    lengths = (length for length, _ in _PAIR.iter_unpack(batch.vector(1, _PAIR.size)))
-    return max(batch.number(0, "Q"), sum(lengths))
 
 
-def _check_schema(schema: _Table) -> None:
-    if schema.number(0, "h"):
+def _count_cells(batch: _FlatTable) -> int:
+    """Return the total length of a record batch's arrays, including nested ones."""
+    entries = batch.read_vector(_BATCH_NODES, item_bytes=_NODE_ENTRY.size)
+    row_count = batch.read_int(_BATCH_LENGTH, _UINT64)
+    cell_count: int = sum(length for length, _null_count in _NODE_ENTRY.iter_unpack(entries))
+    # A batch without columns can still have rows.
+    return max(row_count, cell_count)
+
+
+# --- Schemas --------------------------------------------------------------------------------------
+
+
+def _check_schema(schema: _FlatTable) -> None:
+    """Raise ValueError if a schema has metadata or fields that are unsafe to give to Arrow."""
+    if schema.read_int(_SCHEMA_ENDIANNESS, _INT16) != _LITTLE_ENDIAN:
         raise ValueError("big-endian Arrow data is not allowed")
-    for key, text in _metadata(schema, 2):
-        if key == b"pandas":  # JSON, which ``to_pandas`` follows
-            check_dtype_names(_JSON_ESCAPE.sub(_unescaped, text.decode(errors="replace")))
-    fields = _fields(schema.tables(1), MAX_TYPE_DEPTH)
-    ids = [field.table(4).number(0, "q") for field in map(_checked_field, fields) if field.has(4)]
-    if len(set(ids)) < len(ids):
+
+    for key, value in _read_metadata(schema, _SCHEMA_METADATA):
+        if key == b"pandas":
+            # This JSON names dtypes, which ``to_pandas()`` passes to numpy's parser.
+            check_dtype_names(_expand_json_escapes(value.decode(errors="replace")))
+
+    dictionary_ids = []
+    for field in _walk_fields(schema.read_tables(_SCHEMA_FIELDS), levels_left=MAX_TYPE_DEPTH):
+        _check_field(field)
+        if field.has(_FIELD_DICTIONARY):
+            encoding = field.read_table(_FIELD_DICTIONARY)
+            dictionary_ids.append(encoding.read_int(_DICTIONARY_ENCODING_ID, _INT64))
+
+    if len(set(dictionary_ids)) < len(dictionary_ids):
         raise ValueError("Arrow fields share a dictionary")
 
 
-def _unescaped(escape: re.Match[str]) -> str:
-    return chr(int(escape[1], 16))
+def _expand_json_escapes(text: str) -> str:
+    r"""Replace each escape such as ``\u0041`` by the character that it stands for."""
+    return _JSON_ESCAPE.sub(lambda escape: chr(int(escape[1], 16)), text)
 
 
-def _fields(fields: Iterable[_Table], levels: int) -> Iterator[_Table]:
+def _walk_fields(fields: Iterable[_FlatTable], levels_left: int) -> Iterator[_FlatTable]:
+    """Yield the fields and all fields nested in them, depth first."""
     for field in fields:
-        if not levels:
+        if levels_left == 0:
             raise ValueError(f"an Arrow type is nested more than {MAX_TYPE_DEPTH} levels deep")
         yield field
-        yield from _fields(field.tables(5), levels - 1)
+        yield from _walk_fields(field.read_tables(_FIELD_CHILDREN), levels_left - 1)
 
 
-def _checked_field(field: _Table) -> _Table:
-    name = field.vector(0).decode(errors="replace")
-    kind = field.number(2, "B")
-    if b"ARROW:extension:name" in (key for key, _ in _metadata(field, 6)):
+def _check_field(field: _FlatTable) -> None:
+    """Raise ValueError if a field of a schema has a type that is unsafe to read."""
+    name = field.read_bytes(_FIELD_NAME).decode(errors="replace")
+    type_code = field.read_int(_FIELD_TYPE_CODE, _UINT8)
+    metadata_keys = [key for key, _value in _read_metadata(field, _FIELD_METADATA)]
+
+    # Arrow would run the code that is registered for the extension.
+    if b"ARROW:extension:name" in metadata_keys:
         raise ValueError(f"{name!r:.100} has an extension type; cast it to its storage type")
-    if kind in (_BINARY_VIEW, _STRING_VIEW):  # each of its cells may span all of its bytes
+
+    # Every cell of a view may refer to the same long text, which multiplies its size.
+    if type_code in (_TYPE_BINARY_VIEW, _TYPE_STRING_VIEW):
         raise ValueError(f"{name!r:.100} has a view type; cast it to large_string or large_binary")
-    if kind not in _ALLOWED_TYPES:
+
+    if type_code not in _ALLOWED_TYPES:
         raise ValueError(
             f"{name!r:.100} has an unsupported Arrow type, such as a union, a list view or run-end "
             "encoding; convert it to a struct, a list or plain values"
         )
-    if kind == _TIMESTAMP:
-        field.table(3).vector(1)  # counts the time zone's name against the header's size
-    if kind == _DECIMAL:
-        _check_scale(name, field.table(3))
-    return field
+
+    if type_code == _TYPE_TIMESTAMP:
+        # Only read the time zone's name: that raises if too many fields share one long name.
+        field.read_table(_FIELD_TYPE).read_bytes(_TIMESTAMP_TIMEZONE)
+    elif type_code == _TYPE_DECIMAL:
+        _check_decimal_scale(name, field.read_table(_FIELD_TYPE))
 
 
-def _check_scale(name: str, decimal: _Table) -> None:
-    """Refuse a decimal scale that Arrow's casts would use as an unchecked, out-of-range index."""
-    most = _DIGITS.get(decimal.number(2, "i") or 128, 0)
-    if abs(decimal.number(1, "i")) > most:
-        raise ValueError(f"{name!r:.100} is a decimal whose scale is beyond {most}; cast it")
+def _check_decimal_scale(name: str, decimal: _FlatTable) -> None:
+    """Raise ValueError if a decimal type's scale exceeds the number of digits that it can hold.
+
+    Arrow's casts use the scale as an index into an array, without checking its range.
+    """
+    bits = decimal.read_int(_DECIMAL_BIT_WIDTH, _INT32) or _DEFAULT_DECIMAL_BITS
+    max_scale = _DECIMAL_DIGITS_BY_BITS.get(bits, 0)
+    scale = decimal.read_int(_DECIMAL_SCALE, _INT32)
+    if abs(scale) > max_scale:
+        raise ValueError(f"{name!r:.100} is a decimal whose scale is beyond {max_scale}; cast it")
 
 
-def _metadata(owner: _Table, slot: int) -> list[tuple[bytes, bytes]]:
-    return [(pair.vector(0), pair.vector(1)) for pair in owner.tables(slot)]
+def _read_metadata(owner: _FlatTable, slot: int) -> list[tuple[bytes, bytes]]:
+    """Return the keys and values in the metadata of a schema or a field."""
+    return [
+        (entry.read_bytes(_METADATA_KEY), entry.read_bytes(_METADATA_VALUE))
+        for entry in owner.read_tables(slot)
+    ]
 
 
-class _Source:
-    """A reader that consumes several buffers as one stream of bytes, without copying them."""
+# --- Readers --------------------------------------------------------------------------------------
+
+
+class _StreamReader:
+    """Reads several buffers as one stream of bytes, without joining them first."""
 
     def __init__(self, buffers: Iterable[Buffer]) -> None:
-        self._left = [memoryview(buffer) for buffer in buffers][::-1]
-        self.size_bytes = sum(map(len, self._left))
+        self._unread = [memoryview(buffer) for buffer in buffers]
+        self._unread.reverse()  # so that `pop` returns the next one
+        self.size_bytes = sum(map(len, self._unread))
 
-    def take(self, size: int) -> list[memoryview]:
-        taken = []
-        while size:
-            if not self._left:
+    def read(self, size_bytes: int) -> bytes:
+        return b"".join(self._consume(size_bytes))
+
+    def skip(self, size_bytes: int) -> None:
+        self._consume(size_bytes)
+
+    def _consume(self, size_bytes: int) -> list[memoryview]:
+        """Advance by ``size_bytes``, and return views of the bytes that were passed."""
+        views = []
+        missing_bytes = size_bytes
+        while missing_bytes > 0:
+            if not self._unread:
                 raise ValueError("an Arrow stream is cut off")
-            buffer = self._left.pop()
-            if len(buffer) > size:
-                self._left.append(buffer[size:])
-            taken.append(buffer[:size])
-            size -= len(taken[-1])
-        return taken
+
+            buffer = self._unread.pop()
+            if len(buffer) > missing_bytes:
+                # Put back what is left over for the next read.
+                self._unread.append(buffer[missing_bytes:])
+                buffer = buffer[:missing_bytes]
+
+            views.append(buffer)
+            missing_bytes -= len(buffer)
+        return views
 
 
-class _Header:
-    """A reader for the FlatBuffer of an Arrow header (https://flatbuffers.dev/internals).
+class _Vector(NamedTuple):
+    """The items of a FlatBuffer vector as bytes, and the position where they start."""
 
-    Its tables may point to the same bytes, so reading fails once the vectors and strings read add
-    up to more than the buffer's size.
+    start: int
+    data: bytes
+
+
+class _FlatBuffer:
+    """Reads the FlatBuffer of an Arrow header (https://flatbuffers.dev/internals).
+
+    Many tables may point to the same bytes, which would let a small header describe a huge schema.
+    So reading fails once the vectors and strings read add up to more than the buffer's size.
     """
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._unread = len(data)
+        self._budget_bytes = len(data)
 
-    def number(self, at: int, form: str) -> int:
-        if at < 0:
+    def read_int(self, position: int, int_type: struct.Struct) -> int:
+        if position < 0:  # `struct` would count it from the end
             raise ValueError("an Arrow header points outside of itself")
-        return int(struct.unpack_from("<" + form, self._data, at)[0])
+        return int(int_type.unpack_from(self._data, position)[0])
 
-    def table_at(self, pointer: int) -> _Table:
-        return _Table(self, pointer + self.number(pointer, "I"))
+    def read_root_table(self) -> _FlatTable:
+        return self.read_table(pointer_position=0)
 
-    def vector_at(self, pointer: int, item_bytes: int) -> tuple[int, bytes]:
-        """Return the start offset and the bytes of the items of the vector at this pointer."""
-        at = pointer + self.number(pointer, "I")
-        size = self.number(at, "I") * item_bytes
-        self._unread -= size
-        if self._unread < 0:
+    def read_table(self, pointer_position: int) -> _FlatTable:
+        return _FlatTable(self, self._follow_pointer(pointer_position))
+
+    def read_vector(self, pointer_position: int, item_bytes: int) -> _Vector:
+        """Return the vector that a pointer leads to, and deduct its size from the read budget."""
+        position = self._follow_pointer(pointer_position)
+        item_count = self.read_int(position, _UINT32)
+        size_bytes = item_count * item_bytes
+
+        self._budget_bytes -= size_bytes
+        if self._budget_bytes < 0:
             raise ValueError("the parts of an Arrow header overlap")
-        return at + 4, self._data[at + 4 : at + 4 + size]
+
+        start = position + _UINT32.size  # The items follow their count.
+        return _Vector(start, self._data[start : start + size_bytes])
+
+    def _follow_pointer(self, position: int) -> int:
+        """Return the target of the pointer at ``position``. Pointers are relative to themselves."""
+        return position + self.read_int(position, _UINT32)
 
 
-class _Table:
-    """A table of a FlatBuffer. A slot that is absent reads as zero, or as empty."""
+class _FlatTable:
+    """A table in a FlatBuffer: a record whose attributes are in numbered, optional slots.
 
-    def __init__(self, header: _Header, at: int) -> None:
-        self._header = header
-        self._at = at
-        self._slots = at - header.number(at, "i")
-        self._slots_bytes = header.number(self._slots, "H")
+    The table's *vtable* lists where the value of each slot is. An absent number reads as zero, and
+    an absent vector as empty.
+    """
 
-    def _place(self, slot: int) -> int:
-        entry = 4 + 2 * slot
-        offset = self._header.number(self._slots + entry, "H") if entry < self._slots_bytes else 0
-        return offset and self._at + offset
+    def __init__(self, buffer: _FlatBuffer, position: int) -> None:
+        self._buffer = buffer
+        self._position = position
+        self._vtable_position = position - buffer.read_int(position, _INT32)
+        self._vtable_bytes = buffer.read_int(self._vtable_position, _UINT16)
+
+    def _find_slot(self, slot: int) -> int | None:
+        """Return the position of a slot's value in the buffer, or None if the slot is absent."""
+        # A vtable holds its own size, the table's size, and then an offset for each slot.
+        entry_offset = (2 + slot) * _UINT16.size
+        if entry_offset >= self._vtable_bytes:
+            return None
+
+        value_offset = self._buffer.read_int(self._vtable_position + entry_offset, _UINT16)
+        if value_offset == 0:
+            return None
+        return self._position + value_offset
 
     def has(self, slot: int) -> bool:
-        return bool(self._place(slot))
+        return self._find_slot(slot) is not None
 
-    def number(self, slot: int, form: str) -> int:
-        place = self._place(slot)
-        return place and self._header.number(place, form)
+    def read_int(self, slot: int, int_type: struct.Struct) -> int:
+        position = self._find_slot(slot)
+        if position is None:
+            return 0
+        return self._buffer.read_int(position, int_type)
 
-    def table(self, slot: int) -> _Table:
-        if not (place := self._place(slot)):
+    def read_table(self, slot: int) -> _FlatTable:
+        position = self._find_slot(slot)
+        if position is None:
             raise ValueError("a part of an Arrow header is missing")
-        return self._header.table_at(place)
+        return self._buffer.read_table(position)
 
-    def vector(self, slot: int, item_bytes: int = 1) -> bytes:
-        place = self._place(slot)
-        return self._header.vector_at(place, item_bytes)[1] if place else b""
+    def read_vector(self, slot: int, item_bytes: int) -> bytes:
+        position = self._find_slot(slot)
+        if position is None:
+            return b""
+        return self._buffer.read_vector(position, item_bytes).data
 
-    def tables(self, slot: int) -> Iterator[_Table]:
-        if place := self._place(slot):
-            start, pointers = self._header.vector_at(place, 4)
-            yield from map(self._header.table_at, range(start, start + len(pointers), 4))
+    def read_bytes(self, slot: int) -> bytes:
+        return self.read_vector(slot, item_bytes=1)
+
+    def read_tables(self, slot: int) -> Iterator[_FlatTable]:
+        """Yield each table of a slot that holds a vector of pointers to tables."""
+        position = self._find_slot(slot)
+        if position is None:
+            return
+
+        pointers = self._buffer.read_vector(position, item_bytes=_UINT32.size)
+        for offset in range(0, len(pointers.data), _UINT32.size):
+            yield self._buffer.read_table(pointers.start + offset)

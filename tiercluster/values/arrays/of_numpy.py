@@ -1,10 +1,14 @@
-"""numpy's arrays as .npy, and its scalars. Arrays of objects are lists in CBOR, never pickles.
+"""Serialization and hashing of numpy's arrays and scalars, mostly in the .npy format.
 
-The format: https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html. Its header is
-read here, as numpy would parse any dtype that is named there, and some of them crash it.
+The format is described at https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html.
+We parse its header ourselves, because numpy would accept any dtype that is named there, and some
+dtypes crash it.
 
-A small array of numbers, such as an embedding, is *inline*: its dtype, bytes and sizes stand in the
-CBOR, because a section and a header would take several times as long as copying it.
+Two kinds of array are stored directly in the value's CBOR instead:
+
+- An array of Python objects is stored as a list, and never pickled.
+- A small array of numbers, such as an embedding, is stored *inline*, as its dtype, bytes and shape.
+  Building a header and a separate section would take several times as long as copying it.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ import struct
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
@@ -31,27 +35,44 @@ from tiercluster.values.sections import ALIGNMENT, Buffer, Section
 from tiercluster.values.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
-MAX_DTYPES: Final = 64  # the number of parsed dtypes and headers that are cached
+MAX_HEADER_BYTES: Final = 8 * MAX_DTYPE_CHARS
+MAX_CACHED_DTYPES: Final = 64  # and as many parsed headers
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
-MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to take one by one
+MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to store one by one
 MAX_INLINE_BYTES: Final = 8 * 1024
-SLAB_BYTES: Final = 2**20  # a non-contiguous array is copied for hashing in chunks of this size
+HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied at a time to hash it
+
+_NUMERIC_KINDS = "biufc"  # values of ``dtype.kind``
+_SUPPORTED_SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 # Keyed by identity, because dtype equality ignores metadata. These dtypes are singletons.
-_INLINE_DTYPES = {id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")}
-_ASCII = b"\x93NUMPY\x01\x00"
-_UTF8 = b"\x93NUMPY\x03\x00"
-_HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
-_HEADER = re.compile(
-    r"\{'descr': (.+), 'fortran_order': (True|False), 'shape': \(([0-9, ]{0,1400})\), \} *\n"
+_NUMERIC_DTYPE_NAMES_BY_ID = {
+    id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")
+}
+_USER_DEFINED = 2  # the value of ``dtype.isbuiltin`` for the dtypes of other libraries
+
+# A .npy file starts with a magic string that includes the version, and then the header's length.
+_MAGIC_FOR_ASCII = b"\x93NUMPY\x01\x00"
+_MAGIC_FOR_UTF8 = b"\x93NUMPY\x03\x00"
+_MAGIC_BYTES = len(_MAGIC_FOR_ASCII)
+_LENGTH_FIELD_BY_MAGIC = {
+    _MAGIC_FOR_ASCII: struct.Struct("<H"),
+    _MAGIC_FOR_UTF8: struct.Struct("<I"),
+}
+_HEADER_PATTERN = re.compile(
+    r"\{'descr': (?P<descr>.+), 'fortran_order': (?P<fortran_order>True|False), "
+    r"'shape': \((?P<shape>[0-9, ]{0,1400})\), \} *\n"
 )
-# Not long doubles: "<f16" is one kind of number on x86, and another on ARM.
-_TYPE = re.compile(
+# Long doubles are left out: "<f16" is one kind of number on x86, and another on ARM.
+_ALLOWED_TYPE_STRING = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SUV][1-9][0-9]{0,8}"
     r"|[mM]8(\[([1-9][0-9]{0,8})?([YMWDhms]|[munpfa]s)\])?)"
 )
 
 
-class Npy(Section):
+# --- Writing the .npy format ----------------------------------------------------------------------
+
+
+class NpySection(Section):
     """Stores an array without Python objects in .npy format, outside the value's CBOR.
 
     Fortran order is kept, and any other layout becomes C order.
@@ -61,121 +82,164 @@ class Npy(Section):
         self._array = array
 
     def buffers(self) -> Sequence[Piece]:
-        array = _checked(self._array)  # run the reader's checks
-        return [header(array.dtype, array.shape, array.flags.fnc), *element_pieces(array)]
+        array = self._array
+        _check_code_points(array)  # Refuse now what a reader would refuse.
+        header = build_npy_header(array.dtype, array.shape, is_fortran=array.flags.fnc)
+        return [header, *element_pieces(array)]
 
 
-class _Stack(Section):
+class _StackedArraysSection(Section):
     """Stores arrays of one dtype and shape as the rows of a single array, in .npy format."""
 
     def __init__(self, arrays: list[Any]) -> None:
         self._arrays = arrays
 
     def buffers(self) -> Sequence[Piece]:
+        """Return the .npy header, and pieces that each copy a few arrays once they are written."""
         first = self._arrays[0]
-        shape = (len(self._arrays), *first.shape)
-        pieces: list[Piece] = [header(first.dtype, shape, is_fortran=False)]
+        stacked_shape = (len(self._arrays), *first.shape)
+        pieces: list[Piece] = [build_npy_header(first.dtype, stacked_shape, is_fortran=False)]
 
-        def stack(rows: list[Any]) -> memoryview:
-            return elements(numpy.array(rows, first.dtype, order="C"))
+        def stack(arrays: list[Any]) -> memoryview:
+            return _element_bytes(numpy.array(arrays, first.dtype, order="C"))
 
-        count = PIECE_BYTES // first.nbytes
-        for start in range(0, len(self._arrays), count):
-            rows = self._arrays[start : start + count]
-            pieces.append(Deferred(len(rows) * first.nbytes, partial(stack, rows)))
+        # Stacking them all at once would double the memory that the arrays take.
+        arrays_per_piece = PIECE_BYTES // first.nbytes
+        for start in range(0, len(self._arrays), arrays_per_piece):
+            arrays = self._arrays[start : start + arrays_per_piece]
+            size_bytes = len(arrays) * first.nbytes
+            pieces.append(Deferred(size_bytes, partial(stack, arrays)))
         return pieces
 
 
-def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
-    """Build the .npy header of an array; TypeError if the dtype would not be read back equal."""
-    text = f"{{'descr': {_described(dtype)}, 'fortran_order': {is_fortran}, 'shape': {shape}, }}"
-    magic = _ASCII if text.isascii() else _UTF8
-    data = text.encode()
-    length = _HEADER_LENGTH[magic]
-    data += b" " * (-(len(magic) + length.size + len(data) + 1) % ALIGNMENT) + b"\n"
-    return magic + length.pack(len(data)) + data
+def build_npy_header(dtype: Any, shape: tuple[int, ...], *, is_fortran: bool) -> bytes:
+    """Return all that precedes an array's elements in a .npy file.
+
+    Raises:
+        TypeError: The dtype would not be read back unchanged.
+    """
+    descr = _serialize_dtype(dtype)
+    text = f"{{'descr': {descr}, 'fortran_order': {is_fortran}, 'shape': {shape}, }}"
+    encoded_text = text.encode()
+    magic = _MAGIC_FOR_ASCII if text.isascii() else _MAGIC_FOR_UTF8
+    length_field = _LENGTH_FIELD_BY_MAGIC[magic]
+
+    # Pad with spaces before the final newline, so that the elements start at an aligned offset.
+    unpadded_bytes = len(magic) + length_field.size + len(encoded_text) + 1
+    padding = b" " * (-unpadded_bytes % ALIGNMENT)
+    header = encoded_text + padding + b"\n"
+    return magic + length_field.pack(len(header)) + header
 
 
-def elements(array: Any) -> memoryview:
+def _element_bytes(array: Any) -> memoryview:
     """Return the bytes of the array's elements, copying them only if they are not contiguous."""
-    return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
+    order = "F" if array.flags.fnc else "C"  # ``fnc`` means Fortran-contiguous and not C.
+    return memoryview(array.ravel(order).view(numpy.uint8))
 
 
 def element_pieces(array: Any) -> Iterator[Piece]:
-    """Yield the same bytes as `elements`, but put off any copying until they are written."""
-    if array.flags.forc:
-        yield elements(array)
+    """Yield the bytes of the array's elements, putting off any copying until they are written."""
+    if array.flags.forc:  # It is contiguous, in Fortran or C order.
+        yield _element_bytes(array)
     else:
-        yield from _pieces_in_c_order(array)
+        yield from _deferred_copies(array)
 
 
-def _pieces_in_c_order(array: Any) -> Iterator[Piece]:
+def _deferred_copies(array: Any) -> Iterator[Piece]:
+    """Split a non-contiguous array into pieces, each of which is copied only when it is written.
+
+    That way, storing the array never needs memory for a whole copy. The pieces are in C order.
+    """
     row_bytes = array.nbytes // len(array)
     if row_bytes > PIECE_BYTES and array.ndim > 1:
+        # Even a single row is too large for a piece, so split each row.
         for row in array:
-            yield from _pieces_in_c_order(row)
+            yield from _deferred_copies(row)
         return
 
-    count = max(PIECE_BYTES // row_bytes, 1)
-    for start in range(0, len(array), count):
-        rows = array[start : start + count]
+    rows_per_piece = max(PIECE_BYTES // row_bytes, 1)
+    for start in range(0, len(array), rows_per_piece):
+        rows = array[start : start + rows_per_piece]
         yield Deferred(rows.nbytes, partial(_copy_in_c_order, rows))
 
 
 def _copy_in_c_order(array: Any) -> memoryview:
-    return elements(numpy.ascontiguousarray(array))
+    return _element_bytes(numpy.ascontiguousarray(array))
 
 
-def read_npy(section: Any, aligned: Any = ()) -> Any:
-    """Decode .npy bytes into an array that shares their memory.
+# --- Reading the .npy format ----------------------------------------------------------------------
 
-    ``aligned`` has the ``align`` flag of each struct in the dtype, which .npy does not store.
+
+class _NpyHeader(NamedTuple):
+    """The contents of a .npy header. ``descr`` is the text that describes the dtype."""
+
+    descr: str
+    shape: tuple[int, ...]
+    is_fortran: bool
+
+
+def read_npy(section: Any, align_flags: Any = ()) -> Any:
+    """Decode untrusted .npy bytes into an array that shares their memory.
+
+    ``align_flags`` has the ``align`` option of each struct in the dtype, which .npy does not store.
     """
-    length = _HEADER_LENGTH.get(bytes(require_type(memoryview, section)[: len(_ASCII)]))
-    if length is None:
+    require_type(memoryview, section)
+    magic = bytes(section[:_MAGIC_BYTES])
+    length_field = _LENGTH_FIELD_BY_MAGIC.get(magic)
+    if length_field is None:
         raise ValueError("an array is not in the .npy format")
-    start = len(_ASCII) + length.size
-    end = start + min(length.unpack_from(section, len(_ASCII))[0], 8 * MAX_DTYPE_CHARS)
-    if end % ALIGNMENT:
+
+    (header_bytes,) = length_field.unpack_from(section, _MAGIC_BYTES)
+    header_start = _MAGIC_BYTES + length_field.size
+    data_start = header_start + min(header_bytes, MAX_HEADER_BYTES)
+    if data_start % ALIGNMENT != 0:
         raise ValueError("an array has an invalid header")
-    descr, shape, order = _parsed_header(bytes(section[start:end]))
-    dtype = _own_dtype(descr, aligned)
-    if math.prod(shape) * dtype.itemsize != len(section) - end:
+
+    header = _parse_npy_header(bytes(section[header_start:data_start]))
+    dtype = _deserialize_dtype(header.descr, align_flags)
+    if math.prod(header.shape) * dtype.itemsize != len(section) - data_start:
         raise ValueError("an array does not have the size that its header says")
-    return _checked(numpy.frombuffer(section[end:], dtype)).reshape(shape, order=order)
+
+    elements = numpy.frombuffer(section[data_start:], dtype)
+    _check_code_points(elements)
+    return elements.reshape(header.shape, order="F" if header.is_fortran else "C")
 
 
-@lru_cache(MAX_DTYPES)
-def _parsed_header(data: bytes) -> tuple[str, tuple[int, ...], str]:
-    """Parse a .npy header into the dtype's text, the shape and the memory order (C or Fortran)."""
-    found = _HEADER.fullmatch(data.decode())
-    if found is None:
+@lru_cache(MAX_CACHED_DTYPES)
+def _parse_npy_header(data: bytes) -> _NpyHeader:
+    """Parse the text of a .npy header, raising ValueError unless we could have written it."""
+    match = _HEADER_PATTERN.fullmatch(data.decode())
+    if match is None:
         raise ValueError("an array has an invalid header")
-    _dtype(found[1])  # raises for a refused dtype, so that its header is not cached
-    shape = tuple(map(int, found[3].replace(",", " ").split()))
-    return found[1], shape, _order(found[2] == "True")
+
+    # Refuse an unsafe dtype here already, so that its header does not take up space in the cache.
+    _parse_dtype(match["descr"])
+
+    sizes = match["shape"].replace(",", " ").split()
+    return _NpyHeader(
+        descr=match["descr"],
+        shape=tuple(int(size) for size in sizes),
+        is_fortran=match["fortran_order"] == "True",
+    )
 
 
-def _checked(array: Any) -> Any:
-    """Return the array, raising ValueError if its text holds an invalid Unicode code point.
+def _check_code_points(array: Any) -> None:
+    """Raise ValueError if any text in the array holds a number that is not a Unicode code point.
 
     numpy makes strings of any numbers, and Python's encoders overrun their buffers on those.
     """
     dtype = array.dtype
-    if dtype.kind == "U" and array.size:
-        codes = array[..., None].view(f"{dtype.byteorder}u4")
-        if codes.max() > sys.maxunicode:
+    if dtype.kind == "U" and array.size > 0:
+        # View the characters of each string as 32-bit numbers, along a new last axis.
+        code_points = array[..., numpy.newaxis].view(f"{dtype.byteorder}u4")
+        if code_points.max() > sys.maxunicode:
             raise ValueError("an array of text holds a number that is not a character")
-    for name in dtype.names or ():
-        _checked(array[name])
-    return array
+
+    for field_name in dtype.names or ():
+        _check_code_points(array[field_name])
 
 
-def _order(is_fortran: bool) -> str:
-    return "F" if is_fortran else "C"
-
-
-# --- keys -----------------------------------------------------------------------------------------
+# --- Hashing --------------------------------------------------------------------------------------
 
 
 def array_key(array: Any) -> list[Any]:
@@ -184,268 +248,381 @@ def array_key(array: Any) -> list[Any]:
     The contents are given as a hash, unless the array holds Python objects.
     """
     dtype = array.dtype
-    if dtype.hasobject:
-        content = [array[name] for name in dtype.names] if dtype.names else array.tolist()
-    else:
-        # Fields are copied and hashed one by one, which is slow however small they are.
+    if not dtype.hasobject:
+        # Large arrays reuse an earlier hash of the same bytes. So do structured arrays of any size,
+        # because hashing them field by field is slow.
         size_bytes = MIN_REMEMBERED_BYTES if dtype.names else array.nbytes
-        content = remembered(partial(memory, array), partial(_digest, array), size_bytes)
-    metadata = dtype.metadata or None  # numpy 1 gives a copied datetime64 an empty one
-    return [_dtype_name(dtype), metadata, array.flags.fnc, content, *array.shape, *_notes(dtype)]
+        contents = remembered(
+            partial(raw_array_bytes, array), partial(_hash_elements, array), size_bytes
+        )
+    elif dtype.names:
+        contents = [array[field_name] for field_name in dtype.names]
+    else:
+        contents = array.tolist()
+
+    metadata = dtype.metadata or None  # numpy 1 gives a copied datetime64 empty metadata.
+    is_fortran = array.flags.fnc
+    key = [_dtype_name(dtype), metadata, is_fortran, contents, *array.shape]
+    if dtype.names:
+        key.extend(_field_metadata(dtype))
+    return key
 
 
-def memory(array: Any) -> Iterator[Buffer]:
+def raw_array_bytes(array: Any) -> Iterator[Buffer]:
     """Yield a description of an array's memory layout, and then its raw bytes.
 
     A quick checksum of these tells whether the same contents were hashed before. The array must
     hold no Python objects.
     """
     yield f"array {_dtype_name(array.dtype)} {array.shape} {array.strides}".encode()
+
     if not array.flags.c_contiguous:
-        array = array.transpose(numpy.argsort(numpy.abs(array.strides), kind="stable")[::-1])
-    yield from _slabs(array)
+        # Read the elements in the order in which they lie in memory, which often avoids a copy.
+        axes_by_stride = numpy.argsort(numpy.abs(array.strides), kind="stable")
+        array = array.transpose(axes_by_stride[::-1])
+    yield from _bytes_in_c_order(array)
 
 
-def _digest(array: Any) -> bytes:
-    # Hash field by field, as padding holds arbitrary bytes, unless the fields overlay a number.
+def _hash_elements(array: Any) -> bytes:
+    """Hash the elements of an array that holds no Python objects."""
+    # Hash structs field by field, because the padding between the fields holds arbitrary bytes.
+    # A dtype of another kind may have fields too, but those are only views of one number.
     if array.dtype.names and array.dtype.kind == "V":
-        return digest(_digest(array[name]) for name in array.dtype.names)
-    return digest(_slabs(array.T if array.flags.fnc else array))
+        return digest(_hash_elements(array[field_name]) for field_name in array.dtype.names)
+
+    if array.flags.fnc:  # The transpose of an array in Fortran order can be read without a copy.
+        array = array.T
+    return digest(_bytes_in_c_order(array))
 
 
-def _slabs(array: Any) -> Iterator[Buffer]:
+def _bytes_in_c_order(array: Any) -> Iterator[Buffer]:
     """Yield an array's bytes in C order, copying only some rows at a time if a copy is needed."""
     if array.flags.c_contiguous:
-        yield elements(array)
+        yield _element_bytes(array)
         return
-    rows = max(1, SLAB_BYTES * len(array) // max(array.nbytes, 1))
-    for start in range(0, len(array), rows):
-        yield elements(numpy.ascontiguousarray(array[start : start + rows]))
+
+    rows_per_batch = max(1, HASH_BATCH_BYTES * len(array) // max(array.nbytes, 1))
+    for start in range(0, len(array), rows_per_batch):
+        yield _copy_in_c_order(array[start : start + rows_per_batch])
 
 
 def _dtype_name(dtype: Any) -> str:
     """Return a name that distinguishes dtypes as `repr` does, but is faster to compute."""
-    if common := _INLINE_DTYPES.get(id(dtype)):
-        return str(common)
+    numeric_name = _NUMERIC_DTYPE_NAMES_BY_ID.get(id(dtype))
+    if numeric_name is not None:
+        return str(numeric_name)
+
     if dtype.names is None:
-        return str(dtype.str) if dtype.kind in "biufcmMSU" and dtype.isbuiltin < 2 else repr(dtype)
-    fields = [(name, _dtype_name(kind), *rest) for name, (kind, *rest) in dtype.fields.items()]
+        # A type string such as "<M8[s]" fully describes numpy's own numbers, times and strings.
+        is_simple = dtype.kind in "biufcmMSU" and dtype.isbuiltin != _USER_DEFINED
+        return str(dtype.str) if is_simple else repr(dtype)
+
+    fields = [
+        (name, _dtype_name(field_dtype), *offset_and_title)
+        for name, (field_dtype, *offset_and_title) in dtype.fields.items()
+    ]
     return f"{dtype.type} {dtype.str} {dtype.isalignedstruct} {dtype.names} {fields}"
 
 
-def _notes(dtype: Any) -> Iterator[Any]:
+def _field_metadata(dtype: Any) -> Iterator[Any]:
     """Yield the ``metadata`` of each field of a structured dtype, including nested fields."""
-    for name in dtype.names or ():
-        field = dtype[name].base
-        yield field.metadata or None
-        if field.names:
-            yield from _notes(field)
+    for field_name in dtype.names:
+        field_dtype = dtype[field_name].base
+        yield field_dtype.metadata or None
+        if field_dtype.names:
+            yield from _field_metadata(field_dtype)
 
 
-# --- dtypes ---------------------------------------------------------------------------------------
+# --- Dtypes ---------------------------------------------------------------------------------------
+#
+# The .npy format describes a dtype by a "descr". That is either a type string, such as '<f8', or a
+# list of fields, such as [('id', '<i4'), ('position', '<f8', (3,))].
 
 
-def _described(dtype: Any) -> str:
+def _serialize_dtype(dtype: Any) -> str:
+    """Return the text that describes a dtype in a .npy header.
+
+    Raises:
+        TypeError: A reader would refuse the text, or would get a different dtype from it.
+    """
     try:
-        if _is_plain(dtype) and _dtype(text := repr(_descr(dtype))) == dtype:
-            return text
+        if _is_supported_dtype(dtype):
+            # Use `dtype_to_descr` only where needed: in numpy 1, it warns about the empty metadata
+            # of an unpickled datetime64.
+            descr = dtype.str if dtype.names is None else dtype_to_descr(dtype)
+            text = repr(descr)
+            if _parse_dtype(text) == dtype:
+                return text
     except ValueError:
-        pass
+        pass  # It gets the same explanation as any other unsupported dtype.
+
     raise TypeError(
         f"the dtype {dtype!s:.100} cannot be serialized without changing it; convert it with "
         "astype(), or pass serializer='pickle' to the client"
     )
 
 
-def _descr(dtype: Any) -> Any:
-    """Return the dtype's description for a .npy header.
-
-    Simple dtypes bypass `dtype_to_descr`, which in numpy 1 warns about the empty metadata of an
-    unpickled datetime64.
-    """
-    return dtype.str if dtype.names is None else dtype_to_descr(dtype)
-
-
-def _is_plain(dtype: Any) -> bool:
-    base = dtype.base
-    if base.metadata or base.hasobject or base.type not in _SCALARS:
+def _is_supported_dtype(dtype: Any) -> bool:
+    """Return whether the dtype and all its fields are standard, without objects or metadata."""
+    base = dtype.base  # For a field that is itself an array, this is the dtype of its elements.
+    if base.metadata or base.hasobject or base.type not in _SUPPORTED_SCALARS:
         return False
-    return all(_is_plain(base[name]) for name in base.names or ())
+    return all(_is_supported_dtype(base[field_name]) for field_name in base.names or ())
 
 
-@lru_cache(MAX_DTYPES)
-def _dtype(text: str) -> Any:
+@lru_cache(MAX_CACHED_DTYPES)
+def _parse_dtype(text: str) -> Any:
+    """Parse the untrusted description of a dtype, raising ValueError unless it is safe to use."""
     if len(text) > MAX_DTYPE_CHARS:
         raise ValueError(f"a dtype of more than {MAX_DTYPE_CHARS} characters")
-    descr = ast.literal_eval(text) if text.startswith("[") else text.strip("'")
-    is_safe = _is_known(descr) and _most_bytes(descr) <= MAX_ITEM_BYTES
-    if not is_safe or not (dtype := descr_to_dtype(descr)).itemsize:
+
+    if text.startswith("["):  # a list of fields
+        descr = ast.literal_eval(text)
+    else:  # a type string, such as '<f8'
+        descr = text.strip("'")
+
+    # Check the description before numpy sees it, because some descriptions crash numpy.
+    if not _is_allowed_descr(descr) or _max_item_bytes(descr) > MAX_ITEM_BYTES:
+        raise ValueError(f"the dtype {text:.100} is not allowed")
+
+    dtype = descr_to_dtype(descr)
+    if dtype.itemsize == 0:  # Any number of such elements would fit in no bytes.
         raise ValueError(f"the dtype {text:.100} is not allowed")
     return dtype
 
 
-def _own_dtype(text: str, aligned: Any) -> Any:
-    """Parse a dtype, and copy it if it has fields: a user could rename those of the cached one."""
-    return _rebuilt(_dtype(text), iter(require_type(tuple, aligned)))
+def _is_allowed_descr(descr: Any) -> bool:
+    """Return whether this is an allowed type string, or a non-empty list of allowed fields."""
+    if type(descr) is list:
+        return len(descr) > 0 and all(_is_allowed_field(field) for field in descr)
+    return type(descr) is str and _ALLOWED_TYPE_STRING.fullmatch(descr) is not None
 
 
-def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
-    if dtype.subdtype:
-        return numpy.dtype((_rebuilt(dtype.base, aligned), dtype.shape))
+def _is_allowed_field(field: Any) -> bool:
+    match field:
+        case (_name, descr):
+            return _is_allowed_descr(descr)
+        case (_name, descr, tuple(shape)):  # numpy would take anything but a shape for a dtype.
+            return _is_allowed_descr(descr) and all(type(size) is int for size in shape)
+    return False
+
+
+def _max_item_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
+    """Return an upper bound on the size of one element of the dtype that ``descr`` describes.
+
+    ``descr`` is a type string such as "<f8", or a list of fields such as ``("xyz", "<f8", (3,))``.
+    ``shape`` is given for a field that is itself an array.
+    """
+    if type(descr) is list:
+        size_bytes = 0
+        for _name, field_descr, *optional_shape in descr:
+            size_bytes += _max_item_bytes(field_descr, *optional_shape)
+    else:
+        size_bytes = _type_string_bytes(descr)
+
+    # Count a dimension of 0 as 1, so that it cannot hide an overflow in the other dimensions.
+    element_count = math.prod(max(size, 1) for size in shape)
+    return size_bytes * element_count
+
+
+def _type_string_bytes(type_string: str) -> int:
+    """Return the size of an element with a type string such as "<i4", "<U10" or "<M8[s]"."""
+    without_unit = type_string.partition("[")[0]
+    kind = without_unit[1]
+    size = int(without_unit[2:])
+    return 4 * size if kind == "U" else size  # The size of text is given in characters.
+
+
+def _deserialize_dtype(text: str, align_flags: Any) -> Any:
+    """Return the dtype for an untrusted description and the ``align`` flags of its structs."""
+    # Never return a cached dtype that has fields, because a user could rename them in place.
+    cached_dtype = _parse_dtype(text)
+    return _copy_dtype(cached_dtype, iter(require_type(tuple, align_flags)))
+
+
+def _copy_dtype(dtype: Any, align_flags: Iterator[Any]) -> Any:
+    """Return a deep copy of a structured dtype; return any other dtype as it is.
+
+    Each struct, outermost first, takes its ``align`` option from the next of ``align_flags``.
+    """
+    if dtype.subdtype:  # This is a field that is itself an array.
+        element_dtype = _copy_dtype(dtype.base, align_flags)
+        return numpy.dtype((element_dtype, dtype.shape))
     if dtype.names is None:
         return dtype
-    is_aligned = require_type(bool, next(aligned, False))
-    fields = [(*dtype.fields[name], None) for name in dtype.names]
+
+    is_aligned = require_type(bool, next(align_flags, False))
+    formats = []
+    offsets = []
+    titles = []
+    for field_name in dtype.names:
+        field_dtype, offset, *optional_title = dtype.fields[field_name]
+        formats.append(_copy_dtype(field_dtype, align_flags))
+        offsets.append(offset)
+        titles.append(optional_title[0] if optional_title else None)
+
     layout = {
         "names": dtype.names,
-        "formats": [_rebuilt(field[0], aligned) for field in fields],
-        "offsets": [field[1] for field in fields],
-        "titles": [field[2] for field in fields],
+        "formats": formats,
+        "offsets": offsets,
+        "titles": titles,
         "itemsize": dtype.itemsize,
     }
     return numpy.dtype(layout, align=is_aligned)
 
 
-def _alignment_components(dtype: Any) -> list[Any]:
-    """Return a list with one tuple of the ``align`` flags of the dtype's structs; [] if all off.
+def _optional_align_flags(dtype: Any) -> list[Any]:
+    """Return the extra component that a dtype with aligned structs needs, in a list; else [].
 
-    The flags must be stored separately, because .npy keeps only the offsets of fields.
+    That component is a tuple with the ``align`` option of each struct. It must be stored
+    separately, because .npy keeps only the offsets of fields.
     """
-    aligned = tuple(_alignments(dtype))
-    return [aligned] if any(aligned) else []
+    align_flags = tuple(_read_align_flags(dtype))
+    return [align_flags] if any(align_flags) else []
 
 
-def _alignments(dtype: Any) -> Iterator[bool]:
-    if (base := dtype.base).names is not None:
+def _read_align_flags(dtype: Any) -> Iterator[bool]:
+    """Yield the ``align`` option of each struct in the dtype, outermost first."""
+    base = dtype.base
+    if base.names is not None:
         yield base.isalignedstruct
-        for name in base.names:
-            yield from _alignments(base[name])
+        for field_name in base.names:
+            yield from _read_align_flags(base[field_name])
 
 
-def _is_known(descr: Any) -> bool:
-    if type(descr) is list:
-        return bool(descr) and all(map(_is_field, descr))
-    return type(descr) is str and bool(_TYPE.fullmatch(descr))
+# --- Arrays ---------------------------------------------------------------------------------------
 
 
-def _is_field(field: Any) -> bool:
-    match field:
-        case (_, descr):
-            return _is_known(descr)
-        case (_, descr, tuple(shape)):  # anything else in its place would be taken for a dtype
-            return _is_known(descr) and all(type(size) is int for size in shape)
-    return False
+def _encode_array(array: Any) -> list[Any]:
+    """Return the components of an array, in whichever of three forms suits it."""
+    dtype = array.dtype
+    is_fortran = array.flags.fnc
 
-
-def _most_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
-    """Return an upper bound on the size of one element of the .npy dtype description ``descr``.
-
-    ``shape`` is that of a field which is itself an array. A dimension of 0 counts as 1, so that it
-    cannot hide an overflow in the other dimensions.
-    """
-    if type(descr) is list:
-        size_bytes = sum(_most_bytes(*field[1:]) for field in descr)
-    else:
-        size_bytes = int(descr[2:].partition("[")[0]) * (4 if descr[1] == "U" else 1)
-    return size_bytes * math.prod(max(size, 1) for size in shape)
-
-
-# --- shapes ---------------------------------------------------------------------------------------
-
-
-def _array_components(array: Any) -> list[Any]:
-    if array.dtype.kind != "O" or array.dtype.metadata:
-        return [Npy(array), *_alignment_components(array.dtype)]
-    return [array.shape, array.flags.fnc, array.ravel(_order(array.flags.fnc)).tolist()]
-
-
-def _stored_components(array: Any) -> list[Any]:
-    descr = _INLINE_DTYPES.get(id(array.dtype))
+    # A small array of numbers is quickest to store inline, as its dtype, bytes and shape.
+    numeric_name = _NUMERIC_DTYPE_NAMES_BY_ID.get(id(dtype))
     is_small = array.ndim > 0 and 0 < array.nbytes <= MAX_INLINE_BYTES
-    if descr is None or not is_small or array.flags.fnc:
-        return _array_components(array)
-    return [descr, array.tobytes(), *array.shape]
+    if numeric_name is not None and is_small and not is_fortran:
+        return [numeric_name, array.tobytes(), *array.shape]
+
+    # Python objects are stored as a flat list.
+    if dtype.kind == "O" and not dtype.metadata:
+        items = array.ravel("F" if is_fortran else "C").tolist()
+        return [array.shape, is_fortran, items]
+
+    # Any other array is stored in the .npy format.
+    return [NpySection(array), *_optional_align_flags(dtype)]
 
 
-def _of_inline(descr: str, data: Any, *sizes: Any) -> Any:
-    dtype = _dtype(descr)
-    if dtype.kind not in "biufc" or not 0 < len(require_type(bytes, data)) <= MAX_INLINE_BYTES:
+def _decode_array(cls: type, *components: Any) -> Any:
+    """Rebuild an array from any of the three forms that `_encode_array` returns."""
+    if type(components[0]) is str:  # Only the inline form starts with the name of a dtype.
+        return _decode_inline_array(*components)
+    if len(components) < 3:  # a section, and optionally its align flags
+        return read_npy(*components)
+    return _decode_object_array(*components)
+
+
+def _decode_inline_array(dtype_name: str, data: Any, *shape: Any) -> Any:
+    """Rebuild a small array of numbers from its untrusted dtype, bytes and shape."""
+    dtype = _parse_dtype(dtype_name)
+    require_type(bytes, data)
+    if dtype.kind not in _NUMERIC_KINDS or not 0 < len(data) <= MAX_INLINE_BYTES:
         raise ValueError("an inline array is not a small array of numbers")
-    for size in sizes:
+    for size in shape:
         require_type(int, size)
-    array = numpy.ndarray(sizes, dtype, bytearray(data))
-    if array.shape != sizes or array.nbytes != len(data):
+
+    array = numpy.ndarray(shape, dtype, bytearray(data))  # The copy makes the array writable.
+    # numpy accepts a buffer that is too long, and replaces a size of -1.
+    if array.shape != shape or array.nbytes != len(data):
         raise ValueError("an inline array does not have the size that its shape says")
     return array
 
 
-def _of_array(kind: type, *components: Any) -> Any:
-    if type(components[0]) is str:
-        return _of_inline(*components)
-    if len(components) < 3:
-        return read_npy(*components)
-    shape, is_fortran, items = components
-    array = numpy.fromiter(require_type(list, items), object, len(items))
+def _decode_object_array(shape: Any, is_fortran: Any, items: Any) -> Any:
+    """Rebuild an array of Python objects from its shape, its order and a flat list of its items."""
+    # Unlike `numpy.array`, `fromiter` does not turn items that are lists into another dimension.
+    flat_array = numpy.fromiter(require_type(list, items), dtype=object, count=len(items))
     sizes = [require_type(int, size) for size in require_type(tuple, shape)]
-    return array.reshape(sizes, order=_order(require_type(bool, is_fortran)))
+    order = "F" if require_type(bool, is_fortran) else "C"
+    return flat_array.reshape(sizes, order=order)
 
 
-def _stacked(arrays: list[Any]) -> list[Any] | None:
+def _stack_arrays(arrays: list[Any]) -> list[Any] | None:
+    """Encode a long list of small, similar arrays of numbers as the rows of a single array.
+
+    Return None if the arrays are not all suitable. They are then stored one by one.
+    """
     first = arrays[0]
-    is_small = 0 < first.nbytes <= MAX_STACKED_BYTES and first.ndim in (1, 2, 3)
-    if not is_small or first.dtype.kind not in "biufc":
-        return None
-    # Compare by identity, because dtype equality ignores metadata.
     dtype = first.dtype
     shape = first.shape
-    is_alike = all(
-        array.dtype is dtype and array.shape == shape and not array.flags.fnc for array in arrays
-    )
-    return [_Stack(arrays)] if is_alike else None
+    is_small = 0 < first.nbytes <= MAX_STACKED_BYTES and 1 <= first.ndim <= 3
+    if not is_small or dtype.kind not in _NUMERIC_KINDS:
+        return None
+
+    for array in arrays:
+        # Compare dtypes by identity, because their equality ignores metadata. An array in Fortran
+        # order would come back in C order.
+        if array.dtype is not dtype or array.shape != shape or array.flags.fnc:
+            return None
+    return [_StackedArraysSection(arrays)]
 
 
-def _unstacked(kind: type, section: Any) -> Iterator[Any]:
-    return (require_type(kind, row) for row in read_npy(section))
+def _unstack_arrays(cls: type, section: Any) -> Iterator[Any]:
+    return (require_type(cls, row) for row in read_npy(section))
 
 
-def _pickled(array: Any) -> Any:
+def _reduce_for_pickle(array: Any) -> Any:
+    """Check that an array can be pickled, and return NotImplemented to use numpy's own pickle."""
     if isinstance(array, numpy.memmap) and array.mode in ("r+", "w+"):
         raise WouldBeLost("changes of a memmap would no longer reach its file; return the path")
-    if not array.flags.forc:
-        require_memory(2 * array.nbytes)  # numpy copies the array, and pickle copies that copy
+
+    is_contiguous = array.flags.forc
+    if not is_contiguous:
+        require_memory(2 * array.nbytes)  # numpy copies the array, and pickle copies that copy.
     return NotImplemented
 
 
-def _scalar_components(scalar: Any) -> list[Any]:
-    if scalar.dtype.names:
-        _checked(numpy.asarray(scalar))  # run the reader's checks
-    return [_described(scalar.dtype), scalar.tobytes(), *_alignment_components(scalar.dtype)]
+# --- Scalars --------------------------------------------------------------------------------------
 
 
-def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
-    dtype = _own_dtype(require_type(str, descr), aligned)
+def _encode_scalar(scalar: Any) -> list[Any]:
+    dtype = scalar.dtype
+    if dtype.names:  # A record may have fields of text. Refuse now what a reader would refuse.
+        _check_code_points(numpy.asarray(scalar))
+    return [_serialize_dtype(dtype), scalar.tobytes(), *_optional_align_flags(dtype)]
+
+
+def _decode_scalar(cls: type, descr: Any, data: Any, align_flags: Any = ()) -> Any:
+    """Rebuild a numpy scalar of the class ``cls`` from its untrusted dtype and bytes."""
+    dtype = _deserialize_dtype(require_type(str, descr), align_flags)
     if len(require_type(bytes, data)) != dtype.itemsize:
         raise ValueError("a scalar does not have the size of its dtype")
-    if dtype.kind in "iu" and dtype == kind:  # ``longlong`` is described as ``int64`` is
-        dtype = numpy.dtype(kind)
-    return require_type(kind, _checked(numpy.frombuffer(bytearray(data), dtype))[0])
+
+    # Two classes of integers can share a description, as ``longlong`` and ``int64`` do.
+    if dtype.kind in "iu" and dtype == cls:
+        dtype = numpy.dtype(cls)
+
+    array = numpy.frombuffer(bytearray(data), dtype)
+    _check_code_points(array)
+    return require_type(cls, array[0])
 
 
-_SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 SHAPES: Final[dict[type, Shape]] = {
     numpy.ndarray: Shape(
-        _stored_components,
-        _of_array,
+        _encode_array,
+        _decode_array,
         key=array_key,
-        pickled=_pickled,
-        columns=Columns(_stacked, _unstacked),
+        pickled=_reduce_for_pickle,
+        columns=Columns(_stack_arrays, _unstack_arrays),
     ),
-    **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
-    # These bypass arrays, which would drop trailing NUL characters.
+    **dict.fromkeys(_SUPPORTED_SCALARS, Shape(_encode_scalar, _decode_scalar)),
+    # Strings are stored as Python's, because an array would drop their trailing NUL characters.
     numpy.str_: Shape(
-        lambda text: ["".join(text)], lambda kind, text: kind(require_type(str, text))
+        lambda text: ["".join(text)],
+        lambda cls, text: cls(require_type(str, text)),
     ),
     numpy.bytes_: Shape(
-        lambda data: [bytes(memoryview(data))], lambda kind, data: kind(require_type(bytes, data))
+        lambda data: [bytes(memoryview(data))],
+        lambda cls, data: cls(require_type(bytes, data)),
     ),
 }

@@ -1,7 +1,8 @@
-"""Frames, series, indexes and scalars of pandas, taken apart into the arrays that they are made of.
+"""Serialization and hashing of pandas's frames, series, indexes, arrays and scalars.
 
-Not by `pyarrow.Table.from_pandas`, which changes objects, labels and frequencies, and whose way
-back follows instructions in the table's metadata. See docs/design/values.md#arrays-and-tables.
+Each object is taken apart into the arrays that it is made of. We avoid `pyarrow.Table.from_pandas`:
+it changes objects, labels and frequencies, and the conversion back follows instructions in the
+table's untrusted metadata. See docs/design/values.md#arrays-and-tables.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
 from functools import cache, partial
 from importlib import import_module
-from itertools import accumulate, chain, groupby
-from typing import Any, Final
+from itertools import groupby
+from typing import Any, Final, NamedTuple
 
 import numpy
 import pandas
@@ -36,23 +37,32 @@ from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
-from .of_numpy import element_pieces, header, memory, read_npy
+from .of_numpy import build_npy_header, element_pieces, raw_array_bytes, read_npy
 
 try:
-    from pandas.api.internals import create_dataframe_from_blocks as _from_blocks
+    from pandas.api.internals import create_dataframe_from_blocks
 except ImportError:  # pandas 2
-    _from_blocks = None
+    create_dataframe_from_blocks = None
 
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
-MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
+MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long frequency
 MAX_PERIOD_DTYPES: Final = 1024  # the limit that we put on pandas's unbounded cache
-SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
+MIN_ROWS_TO_AVOID_COPY: Final = 1024  # shorter columns are quicker to copy than to take one by one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
-TILE_COLUMNS: Final = 32  # a row-major block is transposed for hashing in tiles of this size
+# A block whose columns are not contiguous is copied for hashing in tiles of this size.
+TILE_COLUMNS: Final = 32
 TILE_ROWS: Final = 8192
-_PLAIN = "biufcmM"  # kinds of dtypes
-_PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
-_OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
+
+# In this module, "primitive" means one of numpy's dtypes for booleans, numbers and times.
+_PRIMITIVE_KINDS = "biufcmM"
+_PYTZ_CLASSES = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
+_FIXED_LENGTH_OFFSETS = (pandas.offsets.Tick, pandas.offsets.Day)
+_LONG_FREQ_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
+
+# The attributes that pandas itself sets on its objects.
+_FRAME_AND_SERIES_ATTRIBUTES = frozenset(
+    (*vars(pandas.Series()), *pandas.DataFrame._internal_names_set)
+)
 _SAMPLE_INDEXES = (
     pandas.Index([0]),
     pandas.RangeIndex(0),
@@ -60,679 +70,1013 @@ _SAMPLE_INDEXES = (
     pandas.MultiIndex.from_arrays([[0]]),
 )
 _INDEX_ATTRIBUTES = frozenset(name for index in _SAMPLE_INDEXES for name in vars(index))
-_FIXED_STEPS = (pandas.offsets.Tick, pandas.offsets.Day)
-_LONG_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
 
 
-# --- frames and series ----------------------------------------------------------------------------
+# --- Columns --------------------------------------------------------------------------------------
 
 
-class _Columns(Section):
-    """Neighbouring columns of one dtype, as one .npy array in Fortran order."""
-
-    def __init__(self, frame: Any, first: int, end: int) -> None:
-        self._frame = frame
-        self._first = first
-        self._end = end
-
-    def buffers(self) -> Sequence[Piece]:
-        frame = self._frame
-        first = self._first
-        end = self._end
-        if len(frame) < SHORT_ROWS:
-            require_memory(len(frame) * (end - first) * _column_at(frame, first).itemsize)
-            found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
-        else:  # pandas 2 may copy a slice of columns
-            found = [_column_at(frame, at) for at in range(first, end)]
-        return [
-            header(found[0].dtype, (len(frame), end - first), is_fortran=True),
-            *chain.from_iterable(map(element_pieces, found)),
-        ]
+def _is_primitive_dtype(dtype: Any) -> bool:
+    """Return whether this is a numpy dtype for booleans, numbers or times, without metadata."""
+    return isinstance(dtype, numpy.dtype) and dtype.kind in _PRIMITIVE_KINDS and not dtype.metadata
 
 
-def _frame_components(frame: Any) -> list[Any]:
+def _require_1d_array(values: Any, *, kinds: str) -> Any:
+    """Return ``values`` if it is a 1-D numpy array whose ``dtype.kind`` is one of ``kinds``."""
+    require_type(numpy.ndarray, values)
+    if values.ndim != 1 or values.dtype.kind not in kinds:
+        raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
+    return values
+
+
+def _require_column(values: Any) -> Any:
+    """Return ``values`` if it is an array that can serve as a column; else raise ValueError."""
+    if isinstance(values, ExtensionArray):
+        return values
+    return _require_1d_array(values, kinds=_PRIMITIVE_KINDS + "O")
+
+
+def _get_column_array(frame: Any, position: int) -> Any:
+    """Return a column's underlying array without making a Series, which is ten times slower."""
+    array = frame._get_column_array(position)
+    if isinstance(array.dtype, numpy.dtype):
+        # pandas wraps arrays of times in classes of its own, even if their dtype is from numpy.
+        array = numpy.asarray(array).view()
+    return _require_column(array)
+
+
+def _get_values_array(series_or_index: Any) -> Any:
+    """Return the numpy array or the extension array that holds the values of a series or index."""
+    if isinstance(series_or_index.dtype, numpy.dtype):
+        return _require_column(series_or_index.to_numpy())
+    return _require_column(series_or_index.array)
+
+
+# --- Writing frames -------------------------------------------------------------------------------
+
+
+def _encode_frame(frame: Any) -> list[Any]:
     return [
-        _notes(frame),
-        _axis_component(frame.index),
-        _axis_component(frame.columns),
-        *_runs(frame),
+        _encode_metadata(frame),
+        _encode_axis(frame.index),
+        _encode_axis(frame.columns),
+        *_encode_columns(frame),
     ]
 
 
-def _frame_key(frame: Any) -> list[Any]:
-    """Return the frame's components for a cache key, independent of its blocks' memory layout."""
-    blocks = [block for block in frame._mgr.blocks if _is_plain(block.dtype)]
-    others = [block for block in frame._mgr.blocks if not _is_plain(block.dtype)]
-    places = sorted(at for block in others for at in block.mgr_locs.as_array.tolist())
-    plain = [(block.mgr_locs.as_array, numpy.asarray(block.values)) for block in blocks]
-    numbers = remembered(
-        lambda: chain([b"blocks"], *map(memory, chain.from_iterable(plain))),
-        partial(_digest_of_blocks, plain),
-        sum(values.nbytes for _, values in plain),
-    )
-    axes = map(_axis_component, frame.axes)
-    return [_notes(frame), *axes, numbers, places, *(_column_at(frame, at) for at in places)]
+def _encode_columns(frame: Any) -> Iterator[Any]:
+    """Yield the frame's columns for storing, in order.
 
-
-def _digest_of_blocks(blocks: Iterable[tuple[Any, Any]]) -> bytes:
-    """Hash a frame's columns in order, from blocks of (column positions, one row per column)."""
-    digests: dict[int, bytes] = {}
-    for places, values in blocks:
-        digests.update(zip(places.tolist(), _column_digests(values), strict=True))
-    return digest(digests[at] for at in sorted(digests))
-
-
-def _column_digests(block: Any) -> Iterator[bytes]:
-    name = f"{block.dtype.str} ".encode()
-    for first in range(0, len(block), TILE_COLUMNS):
-        columns = block[first : first + TILE_COLUMNS]
-        hashes = [blake3() for _ in range(len(columns))]
-        for start in range(0, block.shape[1], TILE_ROWS):
-            tile = columns[:, start : start + TILE_ROWS]
-            if tile.strides[1] != tile.itemsize:
-                tile = tile.copy(order="C")
-            for hashed, cells in zip(hashes, tile.view(numpy.uint8), strict=True):
-                hashed.update(cells)
-        yield from (name + hashed.digest() for hashed in hashes)
-
-
-def _runs(frame: Any) -> Iterator[Any]:
-    """Yield the frame's columns for storing, with neighbours of one numpy dtype as one array."""
-    dtypes = frame.dtypes.tolist()
-    has_rows = len(frame) > 0
-    # `dtype.str` is slow, so compute it once for each distinct dtype.
-    distinct = {id(dtype): dtype for dtype in dtypes} if has_rows else {}
-    names = {key: dtype.str for key, dtype in distinct.items() if _is_plain(dtype)}
-    kinds = [names.get(id(dtype), at) for at, dtype in enumerate(dtypes)]
-    for _, run in groupby(range(len(kinds)), kinds.__getitem__):
-        first, *others = run
-        if others:
-            yield _Columns(frame, first, others[-1] + 1)
+    Adjacent columns of the same primitive dtype are stored together, as one 2-D array. Any other
+    column is yielded as its own array.
+    """
+    start = 0
+    for dtype_name, run in groupby(_mergeable_dtype_names(frame)):
+        stop = start + len(list(run))
+        if dtype_name is not None and stop - start > 1:
+            yield _AdjacentColumnsSection(frame, start, stop)
         else:
-            yield _column_at(frame, first)
+            for position in range(start, stop):
+                yield _get_column_array(frame, position)
+        start = stop
 
 
-def _column_at(frame: Any, at: int) -> Any:
-    """Return a column's underlying array without making a Series, which is ten times slower."""
-    array = frame._get_column_array(at)
-    return _column(numpy.asarray(array).view() if isinstance(array.dtype, numpy.dtype) else array)
+def _mergeable_dtype_names(frame: Any) -> list[str | None]:
+    """Return the name of each column's dtype, or None if the column must be stored on its own."""
+    dtypes = frame.dtypes.tolist()
+    if len(frame) == 0:  # Readers refuse an empty 2-D array, which could claim any width.
+        return [None] * len(dtypes)
+
+    # `dtype.str` is slow, so compute it once for each distinct dtype.
+    distinct_dtypes = {id(dtype): dtype for dtype in dtypes}.values()
+    names_by_id = {id(dtype): dtype.str for dtype in distinct_dtypes if _is_primitive_dtype(dtype)}
+    return [names_by_id.get(id(dtype)) for dtype in dtypes]
 
 
-def _is_plain(dtype: Any) -> bool:
-    return isinstance(dtype, numpy.dtype) and dtype.kind in _PLAIN and not dtype.metadata
+class _AdjacentColumnsSection(Section):
+    """Stores a frame's columns from ``start`` up to ``stop``, which have the same numpy dtype."""
+
+    def __init__(self, frame: Any, start: int, stop: int) -> None:
+        self._frame = frame
+        self._start = start
+        self._stop = stop
+
+    def buffers(self) -> Sequence[Piece]:
+        """Return the columns as one .npy array in Fortran order, that is, column after column."""
+        frame = self._frame
+        row_count = len(frame)
+        column_count = self._stop - self._start
+
+        if row_count < MIN_ROWS_TO_AVOID_COPY:
+            # Short columns are quickest to copy all at once.
+            item_bytes = _get_column_array(frame, self._start).itemsize
+            require_memory(row_count * column_count * item_bytes)
+            columns = frame.iloc[:, self._start : self._stop]
+            sources = [numpy.asfortranarray(columns.to_numpy())]
+        else:
+            # Take long columns one by one, because pandas 2 may copy a slice of columns.
+            positions = range(self._start, self._stop)
+            sources = [_get_column_array(frame, position) for position in positions]
+
+        shape = (row_count, column_count)
+        pieces: list[Piece] = [build_npy_header(sources[0].dtype, shape, is_fortran=True)]
+        for array in sources:
+            pieces.extend(element_pieces(array))
+        return pieces
 
 
-def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
-    index = _axis(rows)
-    columns = _axis(labels)
-    blocks = [*map(_block, runs)]
-    starts = [*accumulate([math.prod(block.shape[1:]) for block in blocks], initial=0)]
-    if starts[-1] != len(columns) or any(len(block) != len(index) for block in blocks):
+# --- Reading frames -------------------------------------------------------------------------------
+
+
+def _decode_frame(
+    cls: Any, metadata: Any, stored_index: Any, stored_columns: Any, *stored_blocks: Any
+) -> Any:
+    """Rebuild a frame from its untrusted metadata, row labels, column labels and data.
+
+    Each block of data is a single column, or a 2-D array of adjacent columns.
+    """
+    index = _decode_axis(stored_index)
+    columns = _decode_axis(stored_columns)
+    blocks = [_decode_block(stored_block) for stored_block in stored_blocks]
+
+    column_count = sum(_count_columns(block) for block in blocks)
+    if column_count != len(columns) or any(len(block) != len(index) for block in blocks):
         raise ValueError("the columns of a frame do not fit its labels")
-    if _from_blocks is None:
-        frame = _joined([*map(_as_frame, blocks)], len(columns)) if blocks else kind(index=index)
-        frame.index = index
-        frame.columns = columns
+
+    if create_dataframe_from_blocks is None:
+        frame = _assemble_frame_in_pandas_2(blocks, index, columns)
     else:
-        places = map(numpy.arange, starts, starts[1:])
-        frame = _from_blocks([*zip(map(_by_column, blocks), places, strict=True)], index, columns)
-    return _with_notes(frame, *require_type(tuple, notes))
+        frame = _assemble_frame(blocks, index, columns)
+
+    _restore_metadata(frame, metadata)
+    return frame
 
 
-def _block(run: Any) -> Any:
+def _decode_block(stored_block: Any) -> Any:
     """Decode one stored piece of a frame: a single column, or a 2-D array of adjacent columns."""
-    if type(run) is not memoryview:
-        return _column(run)
-    block = read_npy(run)
-    if block.ndim != 2 or not block.size or not _is_plain(block.dtype):
+    if type(stored_block) is not memoryview:  # A single column has been decoded already.
+        return _require_column(stored_block)
+
+    block = read_npy(stored_block)
+    if block.ndim != 2 or block.size == 0 or not _is_primitive_dtype(block.dtype):
         raise ValueError("these are not columns of a frame")
     return block
 
 
-def _by_column(block: Any) -> Any:
-    if type(block) is not numpy.ndarray:
-        return block
-    return block.T if block.ndim == 2 else block[None]
+def _count_columns(block: Any) -> int:
+    return int(math.prod(block.shape[1:]))  # 1 for a block of one dimension
 
 
-def _as_frame(block: Any) -> Any:
+def _assemble_frame(blocks: list[Any], index: Any, columns: Any) -> Any:
+    """Build a frame from single columns and 2-D arrays of columns, without copying them."""
+    placed_blocks = []
+    start = 0
+    for block in blocks:
+        stop = start + _count_columns(block)
+        if type(block) is numpy.ndarray:
+            # Internally, pandas keeps numpy data in 2-D arrays that have a row for each column.
+            block = block.T if block.ndim == 2 else block[numpy.newaxis]
+        placed_blocks.append((block, numpy.arange(start, stop)))
+        start = stop
+
+    return create_dataframe_from_blocks(placed_blocks, index, columns)
+
+
+def _assemble_frame_in_pandas_2(blocks: list[Any], index: Any, columns: Any) -> Any:
+    """Build a frame from single columns and 2-D arrays of columns, using only constructors."""
+    if blocks:
+        frames = [_block_to_frame(block) for block in blocks]
+        frame = _join_side_by_side(frames, column_count=len(columns))
+    else:
+        frame = pandas.DataFrame(index=index)
+
+    # Set the labels last, so that pandas never aligns the data by them.
+    frame.index = index
+    frame.columns = columns
+    return frame
+
+
+def _block_to_frame(block: Any) -> Any:
     if block.ndim == 2:
         return pandas.DataFrame(block, copy=False)
     return pandas.Series(block, dtype=block.dtype, copy=False).to_frame()
 
 
-def _joined(pieces: list[Any], width: int) -> Any:
-    """Join frames side by side in pandas 2, avoiding the copy of `concat` for long columns."""
-    if len(pieces) == 1:
-        return pieces[0]
-    if len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
-        columns = (column for piece in pieces for _, column in piece.items())
+def _join_side_by_side(frames: list[Any], column_count: int) -> Any:
+    """Join frames with the same rows into one frame, ignoring their column labels."""
+    if len(frames) == 1:
+        return frames[0]
+
+    # `concat` copies the data. Avoid that for long columns, unless keeping each of them separate
+    # would make pandas warn about a fragmented frame.
+    row_count = len(frames[0])
+    if row_count >= MIN_ROWS_TO_AVOID_COPY and column_count < MAX_BLOCKS:
+        columns = [column for frame in frames for _label, column in frame.items()]
         return pandas.DataFrame(dict(enumerate(columns)), copy=False)
-    return pandas.concat(pieces, axis=1, ignore_index=True)
+    return pandas.concat(frames, axis=1, ignore_index=True)
 
 
-def _series_components(series: Any) -> list[Any]:
-    return [_notes(series), _axis_component(series.index), _name(series.name), _values(series)]
+# --- Hashing frames -------------------------------------------------------------------------------
 
 
-def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
-    series = kind(_column(values), dtype=values.dtype, name=_name(name), copy=False)
-    series.index = _axis(rows)
-    return _with_notes(series, *require_type(tuple, notes))
+class _PrimitiveBlock(NamedTuple):
+    """Columns of one primitive dtype, which pandas keeps together in memory."""
+
+    positions: Any  # an array of the columns' positions in their frame
+    values: Any  # a 2-D array with a row for each column
 
 
-def _notes(item: Any) -> tuple[Any, ...]:
-    """Return ``attrs`` and the duplicate-labels flag; refuse attributes that would be lost."""
-    check_no_added_attributes(item, partial(_is_own, item), "put it in .attrs")
-    if not item.flags.allows_duplicate_labels:
-        _check_unique(item.axes)
-    return (item.attrs, item.flags.allows_duplicate_labels)
+def _frame_key(frame: Any) -> list[Any]:
+    """Return the values that identify a frame in a cache key.
+
+    Columns of numbers and times are reduced to one hash, and the other columns are listed. The
+    result does not depend on how pandas has grouped the columns into blocks of memory.
+    """
+    primitive_blocks = []
+    other_positions = []
+    for block in frame._mgr.blocks:
+        positions = block.mgr_locs.as_array
+        if _is_primitive_dtype(block.dtype):
+            primitive_blocks.append(_PrimitiveBlock(positions, numpy.asarray(block.values)))
+        else:
+            other_positions.extend(positions.tolist())
+    other_positions.sort()
+
+    primitive_hash = _hash_blocks_cached(primitive_blocks)
+    return [
+        _encode_metadata(frame),
+        _encode_axis(frame.index),
+        _encode_axis(frame.columns),
+        primitive_hash,
+        other_positions,
+        *(_get_column_array(frame, position) for position in other_positions),
+    ]
 
 
-def _is_own(item: Any, attribute: str) -> bool:
+def _hash_blocks_cached(blocks: list[_PrimitiveBlock]) -> bytes:
+    """Hash the columns in these blocks, reusing the result if the same bytes were hashed before."""
+
+    def raw_bytes() -> Iterator[Buffer]:
+        yield b"blocks"
+        for block in blocks:
+            yield from raw_array_bytes(block.positions)
+            yield from raw_array_bytes(block.values)
+
+    size_bytes = sum(block.values.nbytes for block in blocks)
+    return remembered(raw_bytes, partial(_hash_blocks, blocks), size_bytes)
+
+
+def _hash_blocks(blocks: list[_PrimitiveBlock]) -> bytes:
+    """Hash the columns in these blocks, in the order in which they appear in their frame."""
+    hashes_by_position: dict[int, bytes] = {}
+    for block in blocks:
+        column_hashes = _hash_each_column(block.values)
+        hashes_by_position.update(zip(block.positions.tolist(), column_hashes, strict=True))
+    return digest(hashes_by_position[position] for position in sorted(hashes_by_position))
+
+
+def _hash_each_column(values: Any) -> Iterator[bytes]:
+    """Yield the dtype and hash of each column, given a 2-D array with a row for each column.
+
+    The cells of a column may be scattered in memory, and must then be copied to be hashed. Working
+    on one rectangular tile at a time keeps that copy small enough for the CPU's cache.
+    """
+    dtype_prefix = f"{values.dtype.str} ".encode()
+    column_count, row_count = values.shape
+
+    for first_column in range(0, column_count, TILE_COLUMNS):
+        columns = values[first_column : first_column + TILE_COLUMNS]
+        hashers = [blake3() for _ in range(len(columns))]
+
+        for first_row in range(0, row_count, TILE_ROWS):
+            tile = columns[:, first_row : first_row + TILE_ROWS]
+            are_cells_adjacent = tile.strides[1] == tile.itemsize
+            if not are_cells_adjacent:
+                tile = tile.copy(order="C")
+            for hasher, cells in zip(hashers, tile.view(numpy.uint8), strict=True):
+                hasher.update(cells)
+
+        for hasher in hashers:
+            yield dtype_prefix + hasher.digest()
+
+
+# --- Series, and the metadata of frames and series ------------------------------------------------
+
+
+def _encode_series(series: Any) -> list[Any]:
+    return [
+        _encode_metadata(series),
+        _encode_axis(series.index),
+        _require_safe_name(series.name),
+        _get_values_array(series),
+    ]
+
+
+def _decode_series(cls: Any, metadata: Any, stored_index: Any, name: Any, values: Any) -> Any:
+    _require_column(values)
+    series = cls(values, dtype=values.dtype, name=_require_safe_name(name), copy=False)
+    series.index = _decode_axis(stored_index)
+    _restore_metadata(series, metadata)
+    return series
+
+
+def _encode_metadata(frame_or_series: Any) -> tuple[Any, bool]:
+    """Return the object's ``attrs``, and whether it allows duplicate labels.
+
+    Raises:
+        WouldBeLost: The application has set other attributes on the object.
+    """
+    is_set_by_pandas = partial(_is_pandas_attribute, frame_or_series)
+    check_no_added_attributes(frame_or_series, is_set_by_pandas, "put it in .attrs")
+
+    allows_duplicates = frame_or_series.flags.allows_duplicate_labels
+    if not allows_duplicates:
+        _check_labels_are_unique(frame_or_series.axes)  # Refuse now what a reader would refuse.
+    return frame_or_series.attrs, allows_duplicates
+
+
+def _restore_metadata(frame_or_series: Any, metadata: Any) -> None:
+    """Set the object's ``attrs`` and its flag for duplicate labels from their stored form."""
+    attrs, allows_duplicates = require_type(tuple, metadata)
+    frame_or_series.attrs = require_type(dict, attrs)
+
+    if not require_type(bool, allows_duplicates):
+        # Setting the flag would otherwise run pandas's own check, which is unsafe.
+        _check_labels_are_unique(frame_or_series.axes)
+        frame_or_series.flags.allows_duplicate_labels = False
+
+
+def _is_pandas_attribute(frame_or_series: Any, name: str) -> bool:
     """Return whether pandas itself, and not the application, has set this attribute.
 
-    For some names the value decides, because applications also use names that pandas reserves.
+    Applications also use some of the names that pandas reserves. For those, the attribute must hold
+    a value that pandas could have put there.
     """
-    held = vars(item)[attribute]
-    is_series = isinstance(item, pandas.Series)
-    match attribute:
-        case "_metadata":  # unpickling sets it; before pandas 2.1, that of a series had "name"
-            usual = list(type(item)._metadata)
-            if is_series:
-                usual.append("name")
-            return type(held) is list and all(type(name) is str and name in usual for name in held)
-        case "_cache":  # the values of properties
-            return type(held) is dict and all(hasattr(type(item), str(name)) for name in held)
-        case "_name":
-            return is_series
-        case "_typ":  # unpickling sets it
-            return type(held) is str and held == type(item)._typ
-    return attribute in _OWN_ATTRIBUTES
+    cls = type(frame_or_series)
+    value = vars(frame_or_series)[name]
+    match name:
+        case "_metadata":  # Unpickling copies it from the class.
+            return _is_default_metadata_list(cls, value)
+        case "_cache":  # pandas caches the values of properties there, by name.
+            return type(value) is dict and all(hasattr(cls, str(key)) for key in value)
+        case "_name":  # A frame has no name.
+            return isinstance(frame_or_series, pandas.Series)
+        case "_typ":  # Unpickling copies it from the class.
+            return type(value) is str and value == cls._typ
+    return name in _FRAME_AND_SERIES_ATTRIBUTES
 
 
-def _with_notes(item: Any, attrs: Any, allows_duplicates: Any) -> Any:
-    item.attrs = require_type(dict, attrs)
-    if not require_type(bool, allows_duplicates):
-        _check_unique(item.axes)
-        item.flags.allows_duplicate_labels = False
-    return item
+def _is_default_metadata_list(cls: Any, value: Any) -> bool:
+    """Return whether ``value`` is a list that names only what the class's ``_metadata`` names."""
+    default_names = list(cls._metadata)
+    if issubclass(cls, pandas.Series):
+        default_names.append("name")  # A series that was pickled before pandas 2.1 has it.
+
+    if type(value) is not list:
+        return False
+    return all(type(name) is str and name in default_names for name in value)
 
 
-def _values(labelled: Any) -> Any:
-    is_numpy = isinstance(labelled.dtype, numpy.dtype)
-    return _column(labelled.to_numpy() if is_numpy else labelled.array)
+# --- Indexes --------------------------------------------------------------------------------------
 
 
-def _column(values: Any) -> Any:
-    return values if isinstance(values, ExtensionArray) else _vector(values, _PLAIN + "O")
+def _require_index(value: Any) -> Any:
+    if not isinstance(value, pandas.Index):
+        raise ValueError(f"expected an index, found {type(value).__name__}")
+    return value
 
 
-def _vector(values: Any, kinds: str) -> Any:
-    if require_type(numpy.ndarray, values).ndim != 1 or values.dtype.kind not in kinds:
-        raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
-    return values
-
-
-# --- indexes --------------------------------------------------------------------------------------
-
-
-class _Zeros(Section):
-    """Padding of one byte per label of a RangeIndex, which pandas may materialize on reading.
-
-    The padding keeps the reader's memory use proportional to the stored size.
-    """
-
-    def __init__(self, count: int) -> None:
-        self._count = count
-
-    def buffers(self) -> Sequence[Buffer]:
-        return [bytes(self._count)]
-
-
-def _axis_component(index: Any) -> Any:
-    """Return the stored form of an axis: a RangeIndex as (range, name), any other as it is.
-
-    Unlike a RangeIndex that is stored alone, the range needs no padding to limit a reader's memory
-    use: the data that it labels bounds its length.
-    """
-    return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
-
-
-def _axis(component: Any) -> Any:
-    if type(component) is not tuple:
-        return _index(component)
-    labels, name = component
-    return pandas.RangeIndex(require_type(range, labels), name=_name(name))
-
-
-def _range(index: Any) -> range:
-    return range(index.start, index.stop, index.step)
-
-
-def _of_range(kind: type, component: Any, zeros: Any) -> Any:
-    index = _axis(require_type(tuple, component))
-    if len(index) != len(require_type(memoryview, zeros)):
-        raise ValueError("a range has too many labels for its size")
-    return index
-
-
-def _index(component: Any) -> Any:
-    if not isinstance(component, pandas.Index):
-        raise ValueError(f"expected an index, found {type(component).__name__}")
-    return component
-
-
-def _flat(component: Any) -> Any:
-    if isinstance(_index(component), pandas.MultiIndex):
+def _require_flat_index(value: Any) -> Any:
+    """Return ``value`` if it is an index other than a MultiIndex; else raise ValueError."""
+    _require_index(value)
+    if isinstance(value, pandas.MultiIndex):
         raise ValueError("a MultiIndex serves as categories or as a level; use to_flat_index()")
-    return component
+    return value
 
 
-def _labels(values: Any) -> Any:
-    """Return an index's values, refusing nested and dictionary-encoded Arrow types.
-
-    pandas turns labels into objects to compare them, which would expand those encodings.
-    """
-    kind = getattr(values.dtype, "pyarrow_dtype", None)
-    if kind is not None and (kind.num_fields or hasattr(kind, "index_type")):
-        raise ValueError(f"an index has the dtype {values.dtype!s:.100}; convert it with astype()")
-    return values
-
-
-def _name(name: Any) -> Any:
+def _require_safe_name(name: Any) -> Any:
     """Return the name of an index or a series, after checking that pandas can safely hash it."""
     checked_keys([name])
     return name
 
 
-def _names(index: Any) -> list[Any]:
+def _encode_names(index: Any) -> list[Any]:
     """Return an index's names for storing, refusing an index with attributes that would be lost."""
-    check_no_added_attributes(index, partial(_is_own_to_index, index), "store it separately")
-    return [*map(_name, index.names)]
+    is_set_by_pandas = partial(_is_pandas_index_attribute, index)
+    check_no_added_attributes(index, is_set_by_pandas, "store it separately")
+    return [_require_safe_name(name) for name in index.names]
 
 
-def _is_own_to_index(index: Any, attribute: str) -> bool:
+def _is_pandas_index_attribute(index: Any, name: str) -> bool:
     """Return whether pandas itself, and not the application, has set this attribute of an index.
 
     pandas either sets an attribute on each new index, or later overrides a default of the class.
     """
-    if not attribute.startswith("_"):
-        return attribute == "sortorder" and isinstance(index, pandas.MultiIndex)
-    return attribute in _INDEX_ATTRIBUTES or hasattr(type(index), attribute)
+    if not name.startswith("_"):  # pandas sets only one public attribute.
+        return name == "sortorder" and isinstance(index, pandas.MultiIndex)
+    return name in _INDEX_ATTRIBUTES or hasattr(type(index), name)
 
 
-def _with_shared_nan(label: Any) -> Any:
-    """Replace each NaN in a tuple label by the object `numpy.nan`.
+def _encode_index(index: Any) -> list[Any]:
+    labels = _get_values_array(index)
+    _check_label_dtype(labels.dtype)  # Refuse now what a reader would refuse.
+    return [labels, *_encode_names(index)]
+
+
+def _decode_index(cls: type, labels: Any, name: Any) -> Any:
+    """Rebuild a flat index of the class ``cls`` from an untrusted array of labels and a name."""
+    _require_column(labels)
+    _check_label_dtype(labels.dtype)
+
+    # Tuples that contain NaN are only equal if it is the same NaN object, which storing has lost.
+    if labels.dtype == object and tuple in set(map(type, labels)):
+        labels = numpy.fromiter(map(_unify_nans, labels), dtype=object, count=len(labels))
+
+    index = pandas.Index(
+        labels,
+        dtype=labels.dtype,
+        name=_require_safe_name(name),
+        copy=False,
+        tupleize_cols=False,  # Otherwise tuples would become a MultiIndex.
+    )
+    return require_type(cls, index)
+
+
+def _check_label_dtype(dtype: Any) -> None:
+    """Raise ValueError if an index would have a nested or dictionary-encoded Arrow type.
+
+    pandas turns labels into objects to compare them, which can multiply the size of such data.
+    """
+    arrow_type = getattr(dtype, "pyarrow_dtype", None)
+    if arrow_type is None:
+        return
+
+    is_nested = arrow_type.num_fields > 0
+    is_dictionary = hasattr(arrow_type, "index_type")
+    if is_nested or is_dictionary:
+        raise ValueError(f"an index has the dtype {dtype!s:.100}; convert it with astype()")
+
+
+def _unify_nans(label: Any) -> Any:
+    """Replace each NaN in a tuple by the object `numpy.nan`; return any other label as it is.
 
     Tuples are equal only if their NaNs are the same object, and pandas mostly uses numpy's.
     """
     if type(label) is not tuple:
         return label
+    # This runs for each label of an index, so it tests for NaN without calling a function.
     return tuple([numpy.nan if type(item) is float and item != item else item for item in label])
 
 
-def _of_index(kind: type, values: Any, name: Any) -> Any:
-    labels = _labels(_column(values))
-    if labels.dtype == object and tuple in set(map(type, labels)):
-        labels = numpy.fromiter(map(_with_shared_nan, labels), object, len(labels))
-    index = pandas.Index(
-        labels, dtype=labels.dtype, name=_name(name), copy=False, tupleize_cols=False
-    )
-    return require_type(kind, index)
+# --- Range indexes --------------------------------------------------------------------------------
 
 
-def _levels(levels: list[Any]) -> list[Any]:
-    if len(levels) > MAX_LEVELS:
-        raise ValueError(f"a MultiIndex has more than {MAX_LEVELS} levels")
-    _check_unique(map(_flat, levels))
-    return levels
+class _PaddingSection(Section):
+    """Padding of one byte per label of a RangeIndex, which pandas may materialize on reading.
+
+    The padding keeps the reader's memory use proportional to the stored size.
+    """
+
+    def __init__(self, size_bytes: int) -> None:
+        self._size_bytes = size_bytes
+
+    def buffers(self) -> Sequence[Buffer]:
+        return [bytes(self._size_bytes)]
 
 
-def _check_unique(indexes: Iterable[Any]) -> None:
+def _encode_axis(index: Any) -> Any:
+    """Return the stored form of an axis: a RangeIndex as (range, name), any other index as it is.
+
+    Unlike a RangeIndex that is stored alone, the range needs no padding to limit a reader's memory
+    use: the data that it labels bounds its length.
+    """
+    if type(index) is not pandas.RangeIndex:
+        return index
+    labels = range(index.start, index.stop, index.step)
+    (name,) = _encode_names(index)
+    return labels, name
+
+
+def _decode_axis(stored_axis: Any) -> Any:
+    if type(stored_axis) is not tuple:
+        return _require_index(stored_axis)
+    labels, name = stored_axis
+    return pandas.RangeIndex(require_type(range, labels), name=_require_safe_name(name))
+
+
+def _encode_range_index(index: Any) -> list[Any]:
+    return [_encode_axis(index), _PaddingSection(size_bytes=len(index))]
+
+
+def _decode_range_index(cls: type, stored_axis: Any, padding: Any) -> Any:
+    index = _decode_axis(require_type(tuple, stored_axis))
+    if len(index) != len(require_type(memoryview, padding)):
+        raise ValueError("a range has too many labels for its size")
+    return index
+
+
+# --- Unique labels --------------------------------------------------------------------------------
+
+
+def _check_labels_are_unique(indexes: Iterable[Any]) -> None:
     """Raise ValueError if an index has duplicate labels, and cache the result for pandas.
 
     pandas's own check is unsafe for untrusted labels. Its hash table compares any two labels, even
     if their hashes differ, and labels can be chosen to collide. Its error also lists every label.
     """
     for index in indexes:
-        if not _is_unique(index):
+        if not _has_unique_labels(index):
             raise ValueError("labels that must be unique are not")
-        index._cache["is_unique"] = True  # where pandas remembers the answer
+        index._cache["is_unique"] = True  # Now pandas will not run its own check.
 
 
-def _is_unique(index: Any) -> bool:
+def _has_unique_labels(index: Any) -> bool:
+    """Return ``index.is_unique``, without putting untrusted labels into pandas's hash table."""
     if type(index) is pandas.RangeIndex:
         return True
-    columns = _sort_keys(index)
-    if columns is None:
-        labels = _with_shared_nan(tuple(map(_with_shared_nan, index.tolist())))
-        return len(set(checked_keys(labels))) == len(labels)
-    if index.dtype.kind == "f" and index.isna().sum() > 1:  # pandas treats all NaNs as equal
+
+    numeric_columns = _labels_as_numbers(index)
+    if numeric_columns is None:
+        return _are_objects_unique(index.tolist())
+
+    # pandas treats all NaNs as the same label, although they compare as unequal.
+    if index.dtype.kind == "f" and index.isna().sum() > 1:
         return False
-    order = numpy.lexsort(columns)
-    repeats = [column[order[1:]] == column[order[:-1]] for column in columns]
-    return not numpy.logical_and.reduce(repeats).any()
+    return not _has_duplicate_rows(numeric_columns)
 
 
-def _sort_keys(index: Any) -> list[Any] | None:
-    """Return numeric arrays that identify the labels; None if the index has no such form."""
+def _labels_as_numbers(index: Any) -> list[Any] | None:
+    """Return numeric arrays that identify the labels, one for each level; None if there are none.
+
+    Two labels are equal if they have the same number in each of the arrays.
+    """
     if isinstance(index, pandas.MultiIndex):
-        return [*index.codes]
+        return list(index.codes)
     if isinstance(index, pandas.CategoricalIndex):
         return [index.codes]
     if isinstance(index, pandas.DatetimeIndex | pandas.TimedeltaIndex | pandas.PeriodIndex):
         return [index.asi8]
-    return [index.to_numpy()] if _is_plain(index.dtype) else None
+    if _is_primitive_dtype(index.dtype):
+        return [index.to_numpy()]
+    return None
 
 
-def _multi_components(index: Any) -> list[Any]:
-    levels = _levels([*index.levels])
-    return [levels, _codes([*index.codes], levels), _names(index), index.sortorder]
+def _are_objects_unique(labels: list[Any]) -> bool:
+    """Return whether untrusted labels all differ, treating all NaNs as equal, as pandas does."""
+    # Unify the NaNs inside each label, and then the labels that are themselves NaN.
+    unified_labels = _unify_nans(tuple(map(_unify_nans, labels)))
+    distinct_labels = set(checked_keys(unified_labels))
+    return len(distinct_labels) == len(labels)
 
 
-def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
-    """Return the codes of a MultiIndex, raising ValueError unless they fit its levels.
+def _has_duplicate_rows(columns: list[Any]) -> bool:
+    """Return whether a table, given as numeric columns, has two equal rows."""
+    order = numpy.lexsort(columns)  # Sorting makes equal rows adjacent.
+    equals_previous = [column[order[1:]] == column[order[:-1]] for column in columns]
+    is_row_repeated = numpy.logical_and.reduce(equals_previous)
+    return bool(is_row_repeated.any())
 
-    pandas's own check would turn the codes of a level's NaN into -1. The missing group of
-    ``groupby(dropna=False)`` has such codes, and would no longer align.
+
+# --- MultiIndex -----------------------------------------------------------------------------------
+
+
+def _encode_multi_index(index: Any) -> list[Any]:
+    levels = list(index.levels)
+    codes = list(index.codes)
+    # Refuse now what a reader would refuse.
+    _check_levels(levels)
+    _check_codes(codes, levels)
+    return [levels, codes, _encode_names(index), index.sortorder]
+
+
+def _multi_index_key(index: Any) -> list[Any]:
+    return [list(index.levels), list(index.codes), _encode_names(index), index.sortorder]
+
+
+def _decode_multi_index(cls: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
+    """Rebuild a MultiIndex from untrusted components, with our checks in place of pandas's."""
+    require_type(list, codes)
+    require_type(list, levels)
+    _check_levels(levels)
+    _check_codes(codes, levels)
+
+    # Lookups trust ``sortorder``, and find wrong rows if it is untrue. Drop an untrue one instead
+    # of refusing the index, because pandas's own ``sortlevel()`` can leave it untrue.
+    if sortorder is not None and not _are_rows_sorted(codes, depth=require_type(int, sortorder)):
+        sortorder = None
+
+    safe_names = [_require_safe_name(name) for name in require_type(list, names)]
+    return cls(levels, codes, sortorder=sortorder, names=safe_names, verify_integrity=False)
+
+
+def _check_levels(levels: list[Any]) -> None:
+    """Raise ValueError unless the levels of a MultiIndex are a few flat indexes without repeats."""
+    if len(levels) > MAX_LEVELS:
+        raise ValueError(f"a MultiIndex has more than {MAX_LEVELS} levels")
+    _check_labels_are_unique(_require_flat_index(level) for level in levels)
+
+
+def _check_codes(codes: list[Any], levels: list[Any]) -> None:
+    """Raise ValueError unless the codes of a MultiIndex are valid positions in its levels.
+
+    We avoid pandas's own check, which would turn the codes of a level's NaN into -1. The missing
+    group of ``groupby(dropna=False)`` has such codes, and would no longer align.
     """
-    if len(codes) != len(levels) or len({len(_vector(column, "i")) for column in codes}) != 1:
+    if len(codes) != len(levels):
         raise ValueError("the codes of a MultiIndex do not fit its levels")
-    for column, level in zip(codes, levels, strict=True):
-        if len(column) and not -1 <= column.min() <= column.max() < len(level):
+
+    lengths = {len(_require_1d_array(level_codes, kinds="i")) for level_codes in codes}
+    if len(lengths) != 1:
+        raise ValueError("the codes of a MultiIndex do not fit its levels")
+
+    for level_codes, level in zip(codes, levels, strict=True):
+        if len(level_codes) == 0:
+            continue
+        # The code -1 stands for a missing label.
+        if level_codes.min() < -1 or level_codes.max() >= len(level):
             raise ValueError("a code of a MultiIndex has no label")
-    return codes
 
 
-def _is_sorted(codes: list[Any], depth: int) -> bool:
-    """Return whether the rows of a MultiIndex are sorted by its first ``depth`` levels.
+def _are_rows_sorted(codes: list[Any], depth: int) -> bool:
+    """Return whether the rows of a MultiIndex are sorted by its first ``depth`` levels."""
+    if not 0 <= depth <= len(codes):
+        return False
 
-    Lookups trust ``sortorder``, and find wrong rows if it is untrue. That is no reason to refuse an
-    index, because ``sortlevel`` can leave it untrue.
-    """
-    in_order: Any = True
-    for column in reversed(codes[:depth]):
-        in_order = (column[:-1] < column[1:]) | ((column[:-1] == column[1:]) & in_order)
-    return 0 <= depth <= len(codes) and bool(numpy.all(in_order))
-
-
-def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
-    _codes(require_type(list, codes), _levels(require_type(list, levels)))
-    is_sorted = sortorder is not None and _is_sorted(codes, require_type(int, sortorder))
-    return kind(
-        levels,
-        codes,
-        sortorder=sortorder if is_sorted else None,
-        names=[*map(_name, require_type(list, names))],
-        verify_integrity=False,
-    )
+    # Compare as tuples do, but for all neighbours at once: a later level only breaks ties.
+    is_in_order: Any = True
+    for level_codes in reversed(codes[:depth]):
+        is_greater = level_codes[:-1] < level_codes[1:]
+        is_tied = level_codes[:-1] == level_codes[1:]
+        is_in_order = is_greater | (is_tied & is_in_order)
+    return bool(numpy.all(is_in_order))
 
 
-# --- times ----------------------------------------------------------------------------------------
+# --- Indexes of times -----------------------------------------------------------------------------
 
 
-def _times_components(index: Any) -> list[Any]:
+def _encode_time_index(index: Any) -> list[Any]:
+    """Return a DatetimeIndex or TimedeltaIndex as its values in UTC, zone, frequency and name."""
     zone = getattr(index, "tz", None)
-    moments = (index if zone is None else index.tz_convert(None)).to_numpy()
-    try:  # a frequency's name omits holidays, and the labels may not fit it after a zone change
-        freq = index.freq and _times(moments, zone, index.freqstr).freq
+    naive_index = index if zone is None else index.tz_convert(None)
+    utc_values = naive_index.to_numpy()
+
+    _check_freq_is_restorable(index, utc_values, zone)
+    return [utc_values, _encode_zone(zone), index.freqstr, *_encode_names(index)]
+
+
+def _check_freq_is_restorable(index: Any, utc_values: Any, zone: tzinfo | None) -> None:
+    """Raise TypeError unless a reader would get the index's frequency back from its name.
+
+    The name omits any custom holidays. The labels may also have stopped fitting the frequency when
+    the index was converted to another time zone.
+    """
+    if index.freq is None:
+        return
+
+    try:
+        restored_freq = _build_time_index(utc_values, zone, index.freqstr).freq
     except ValueError:
-        freq = None
-    if freq != index.freq or calendar_of(freq) != calendar_of(index.freq):
-        kind = WouldBeLost if calendar_of(index.freq) else TypeError  # a pickle keeps the others
-        raise kind(f"the frequency {index.freq} would be lost; set the index's freq to None")
-    return [moments, _zone_component(zone), index.freqstr, *_names(index)]
+        restored_freq = None
+
+    # ``==`` does not compare the holidays of frequencies.
+    calendar = calendar_of(index.freq)
+    if restored_freq == index.freq and calendar_of(restored_freq) == calendar:
+        return
+
+    message = f"the frequency {index.freq} would be lost; set the index's freq to None"
+    if calendar is not None:
+        raise WouldBeLost(message)  # Even pickle would lose the calendar.
+    raise TypeError(message)
 
 
-def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
-    index = _times(_vector(moments, "mM"), _zone(zone), freq)
-    index.name = _name(name)
-    return require_type(kind, index)
+def _decode_time_index(
+    cls: type, utc_values: Any, stored_zone: Any, freq_name: Any, name: Any
+) -> Any:
+    _require_1d_array(utc_values, kinds="mM")
+    index = _build_time_index(utc_values, _decode_zone(stored_zone), freq_name)
+    index.name = _require_safe_name(name)
+    return require_type(cls, index)
 
 
-def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
-    utc = pandas.Index(moments, copy=False)
-    index = _in_zone(utc, zone)
-    if freq is not None:
-        offset = to_offset(_freq(freq))
-        if not (_fits(utc, offset) or (zone and _fits(index.tz_localize(None), offset))):
-            raise ValueError(f"the labels do not fit the frequency {freq}")
-        # The setter of `freq` would put the labels into a hash table, where they can be chosen to
-        # collide. pandas 3.1 has moved the frequency from the array to the index.
-        (index if hasattr(index, "_freq") else index._data)._freq = offset
+def _build_time_index(utc_values: Any, zone: tzinfo | None, freq_name: Any) -> Any:
+    """Build an index of times or durations, raising ValueError unless they fit the frequency."""
+    utc_index = pandas.Index(utc_values, copy=False)
+    index = _convert_from_utc(utc_index, zone)
+    if freq_name is None:
+        return index
+
+    # Across a change to summer time, hours are regular in UTC, but days only in local time.
+    freq = to_offset(_require_safe_freq_name(freq_name))
+    has_freq = _labels_have_freq(utc_index, freq)
+    if not has_freq and zone is not None:
+        has_freq = _labels_have_freq(index.tz_localize(None), freq)
+    if not has_freq:
+        raise ValueError(f"the labels do not fit the frequency {freq_name}")
+
+    # Bypass the setter of ``freq``, whose check puts the labels into a hash table, where untrusted
+    # labels can be made to collide.
+    if hasattr(index, "_freq"):  # pandas 3.1 moved the frequency from the array to the index.
+        index._freq = freq
+    else:
+        index._data._freq = freq
     return index
 
 
-def _fits(labels: Any, offset: Any) -> bool:
-    """Return whether these timezone-naive labels have the frequency ``offset``.
+def _labels_have_freq(labels: Any, freq: Any) -> bool:
+    """Return whether an index of timezone-naive times or of durations advances by ``freq``.
 
-    pandas steps through a calendar in Python, so for months or business hours only the order and
-    the two ends are checked. That is enough to bound the length of any range that pandas generates
-    between two of the labels.
+    For steps of varying length, such as months or business hours, a full check would be slow. So
+    only the order and the two ends are checked. That is enough to bound the length of any range
+    that pandas generates between two of the labels.
     """
-    is_fixed = isinstance(offset, _FIXED_STEPS)
-    if labels.hasnans or (labels.dtype.kind == "m" and not is_fixed):
+    has_fixed_steps = isinstance(freq, _FIXED_LENGTH_OFFSETS)
+    are_durations = labels.dtype.kind == "m"
+    if labels.hasnans or (are_durations and not has_fixed_steps):
         return False
     if len(labels) < 2:
         return True
-    if is_fixed:
-        return bool((labels[:-1] + offset).equals(labels[1:]))
-    ascending = labels.asi8 if offset.n > 0 else labels.asi8[::-1]
-    is_ordered = (ascending[:-1] < ascending[1:]).all()
-    return bool(is_ordered) and _are_steps_apart(labels[0], labels[-1], len(labels) - 1, offset)
+
+    if has_fixed_steps:
+        expected_successors = labels[:-1] + freq
+        return bool(expected_successors.equals(labels[1:]))
+
+    ticks = labels.asi8 if freq.n > 0 else labels.asi8[::-1]  # A frequency may run backwards.
+    if not (ticks[:-1] < ticks[1:]).all():
+        return False
+    return _are_steps_apart(labels[0], labels[-1], step_count=len(labels) - 1, freq=freq)
 
 
-def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
-    if first.unit == "ns":  # in nanoseconds, a span of more than 292 years overflows
+def _are_steps_apart(first: Any, last: Any, *, step_count: int, freq: Any) -> bool:
+    """Return whether ``step_count`` steps of ``freq`` lead from the first timestamp to the last."""
+    if first.unit == "ns":  # In nanoseconds, a span of more than 292 years overflows.
         first = first.as_unit("us")
         last = last.as_unit("us")
+
+    if first + step_count * freq == last:
+        return True
     # Also compare one step past the end: in business hours, 17:00 equals the next day's 09:00.
-    return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
+    return bool(first + (step_count + 1) * freq == last + freq)
 
 
-def _freq(component: Any) -> Any:
-    if len(require_type(str, component)) > MAX_FREQ_CHARS:
+def _require_safe_freq_name(name: Any) -> Any:
+    """Return the untrusted name of a frequency; raise ValueError if it is costly to parse."""
+    if len(require_type(str, name)) > MAX_FREQ_CHARS:
         raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
-    if _LONG_SUFFIX.search(component):  # pandas keeps each suffix that it has parsed
-        raise ValueError(f"{component} is not the name of a frequency")
-    return component
+    if _LONG_FREQ_SUFFIX.search(name):  # pandas caches each suffix that it has parsed, forever.
+        raise ValueError(f"{name} is not the name of a frequency")
+    return name
 
 
-def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
-    return utc if zone is None else utc.tz_localize("UTC").tz_convert(zone)
+# --- Time zones, timestamps and periods -----------------------------------------------------------
 
 
-def _zone_component(zone: Any) -> Any:
+def _convert_from_utc(naive_utc: Any, zone: tzinfo | None) -> Any:
+    """Convert a naive timestamp or index from UTC to ``zone``; leave it naive if that is None."""
+    if zone is None:
+        return naive_utc
+    return naive_utc.tz_localize("UTC").tz_convert(zone)
+
+
+def _encode_zone(zone: Any) -> Any:
     """Return the stored form of a time zone.
 
     A zone from pytz, which pandas 2 uses, is stored as its name, or as its fixed offset in minutes.
+    Any other zone is stored as it is.
     """
-    if not any(derives_from(type(zone), name) for name in _PYTZ):
+    is_from_pytz = any(derives_from(type(zone), name) for name in _PYTZ_CLASSES)
+    if not is_from_pytz:
         return zone
-    component = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
-    found = _zone(component)
-    if type(found) is not type(zone) or (not zone.zone and repr(found) != repr(zone)):
+
+    if zone.zone:
+        stored_zone = zone.zone
+        is_restorable = type(_decode_zone(stored_zone)) is type(zone)  # pytz has a class per name.
+    else:
+        stored_zone = zone.utcoffset(None) // timedelta(minutes=1)
+        restored_zone = _decode_zone(stored_zone)
+        is_restorable = type(restored_zone) is type(zone) and repr(restored_zone) == repr(zone)
+
+    if not is_restorable:
         raise TypeError(f"pytz cannot look up the zone {zone!r}; convert it with tz_convert()")
-    return component
+    return stored_zone
 
 
-def _zone(component: Any) -> Any:
-    if type(component) is str:
-        return import_module("pytz").timezone(checked_text(component))
-    if type(component) is int:
-        return import_module("pytz").FixedOffset(component)
-    if component is not None and not isinstance(component, tzinfo):
-        raise ValueError(f"expected a time zone, found {type(component).__name__}")
-    return component
+def _decode_zone(stored_zone: Any) -> Any:
+    """Return the time zone for a pytz name, a pytz offset in minutes, a `tzinfo`, or None."""
+    if type(stored_zone) is str:
+        return import_module("pytz").timezone(checked_text(stored_zone))
+    if type(stored_zone) is int:
+        return import_module("pytz").FixedOffset(stored_zone)
+    if stored_zone is not None and not isinstance(stored_zone, tzinfo):
+        raise ValueError(f"expected a time zone, found {type(stored_zone).__name__}")
+    return stored_zone
 
 
-def _timestamp_components(moment: Any) -> list[Any]:
-    components = [moment.asm8, _zone_component(moment.tz), moment.fold]
-    if moment.tz is not None and type(moment.tz) is not timezone:
-        found = _of_timestamp(type(moment), *components)
-        if found.isoformat() != moment.isoformat():
-            raise TypeError(f"{moment} does not exist in {moment.tz}; make it with tz_localize()")
-    return components
+def _encode_timestamp(timestamp: Any) -> list[Any]:
+    """Return a timestamp as its value in UTC, its time zone and its ``fold``."""
+    utc_value = timestamp.asm8
+    stored_zone = _encode_zone(timestamp.tz)
+
+    # A local time that summer time skips would come back from UTC as a different local time.
+    may_have_summer_time = timestamp.tz is not None and type(timestamp.tz) is not timezone
+    if may_have_summer_time:
+        restored = _decode_timestamp(type(timestamp), utc_value, stored_zone, timestamp.fold)
+        if restored.isoformat() != timestamp.isoformat():
+            raise TypeError(
+                f"{timestamp} does not exist in {timestamp.tz}; make it with tz_localize()"
+            )
+    return [utc_value, stored_zone, timestamp.fold]
 
 
-def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
-    moment = _in_zone(kind(require_type(numpy.datetime64, utc)), _zone(zone))
-    return moment if moment.fold == require_type(int, fold) else moment.replace(fold=fold)
+def _decode_timestamp(cls: Any, utc_value: Any, stored_zone: Any, fold: Any) -> Any:
+    naive_utc = cls(require_type(numpy.datetime64, utc_value))
+    timestamp = _convert_from_utc(naive_utc, _decode_zone(stored_zone))
+    if timestamp.fold != require_type(int, fold):
+        timestamp = timestamp.replace(fold=fold)
+    return timestamp
 
 
-def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
+def _decode_period(cls: Any, ordinal: Any, freq_name: Any) -> Any:
+    return cls(ordinal=require_type(int, ordinal), freq=_require_safe_freq_name(freq_name))
+
+
+def _decode_period_array(cls: Any, ordinals: Any, dtype_name: Any) -> Any:
+    # pandas caches the dtype of each frequency forever, and a writer can invent any number of them.
     if len(pandas.PeriodDtype._cache_dtypes) >= MAX_PERIOD_DTYPES:
         pandas.PeriodDtype.reset_cache()
-    return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(_freq(dtype)))
+
+    _require_1d_array(ordinals, kinds="i")
+    dtype = pandas.PeriodDtype(_require_safe_freq_name(dtype_name))
+    return cls(ordinals, dtype=dtype)
 
 
-# --- other arrays ---------------------------------------------------------------------------------
+def _decode_time_array(cls: type, index: Any) -> Any:
+    """Return the `DatetimeArray` or `TimedeltaArray` behind the index that it was stored as."""
+    _require_flat_index(index)
+    return require_type(cls, index._data)  # ``index.array`` may be read-only.
 
 
-def _categories(component: Any) -> Any:
-    _check_unique([_flat(component)])
-    return component
+# --- Other arrays ---------------------------------------------------------------------------------
 
 
-def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
-    dtype = pandas.CategoricalDtype(_categories(categories), require_type(bool, is_ordered))
-    return kind.from_codes(_vector(codes, "i"), dtype=dtype)
+def _check_categories(categories: Any) -> None:
+    _check_labels_are_unique([_require_flat_index(categories)])
 
 
-def _masked_components(array: Any) -> list[Any]:
+def _encode_categorical(array: Any) -> list[Any]:
+    _check_categories(array.categories)  # Refuse now what a reader would refuse.
+    return _categorical_key(array)
+
+
+def _categorical_key(array: Any) -> list[Any]:
+    return [array.codes, array.categories, bool(array.ordered)]
+
+
+def _decode_categorical(cls: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
+    _check_categories(categories)
+    dtype = pandas.CategoricalDtype(categories, ordered=require_type(bool, is_ordered))
+    return cls.from_codes(_require_1d_array(codes, kinds="i"), dtype=dtype)
+
+
+def _encode_nullable_array(array: Any) -> list[Any]:
+    """Return an array of nullable numbers or booleans as its values, with 0 for NA, and a mask."""
     dtype = array.dtype.numpy_dtype
     return [array.to_numpy(dtype, na_value=dtype.type(0)), array.isna()]
 
 
+def _decode_nullable_array(cls: Any, values: Any, mask: Any) -> Any:
+    return cls(_require_1d_array(values, kinds="biuf"), _require_1d_array(mask, kinds="b"))
+
+
+def _uses_pandas_na(strings: Any) -> bool:
+    """Return whether a string array marks missing values with `pandas.NA` instead of NaN."""
+    return strings.dtype.na_value is pandas.NA
+
+
 @cache
-def _text_dtype(storage: str, has_na: bool) -> Any:
-    missing = {} if has_na else {"na_value": numpy.nan}
-    return pandas.StringDtype(storage, **missing)
+def _string_dtype(storage: str, uses_pandas_na: bool) -> Any:
+    if uses_pandas_na:
+        return pandas.StringDtype(storage)  # pandas 2.2 does not have ``na_value`` yet.
+    return pandas.StringDtype(storage, na_value=numpy.nan)
 
 
-def _has_na(array: Any) -> bool:
-    return array.dtype.na_value is pandas.NA
-
-
-def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
-    if not all(issubclass(found, str | None) for found in set(map(type, _vector(texts, "O")))):
+def _decode_python_strings(cls: type, strings: Any, uses_pandas_na: Any) -> Any:
+    """Rebuild a `StringArray` from an untrusted array of objects, in which None means missing."""
+    _require_1d_array(strings, kinds="O")
+    item_types = set(map(type, strings))
+    if not all(issubclass(item_type, str | None) for item_type in item_types):
         raise ValueError("a column of text holds something else")
-    return pandas.array(texts, _text_dtype("python", require_type(bool, has_na)))
+
+    dtype = _string_dtype("python", require_type(bool, uses_pandas_na))
+    return pandas.array(strings, dtype)
 
 
-def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
-    if str(_arrow(column).type) not in ("string", "large_string"):
+def _decode_arrow_strings(cls: type, column: Any, uses_pandas_na: Any) -> Any:
+    """Rebuild an `ArrowStringArray` from an untrusted Arrow column."""
+    _require_arrow_column(column)
+    if str(column.type) not in ("string", "large_string"):
         raise ValueError("a column of text holds something else")
-    return _text_dtype("pyarrow", require_type(bool, has_na)).__from_arrow__(column)
+
+    dtype = _string_dtype("pyarrow", require_type(bool, uses_pandas_na))
+    return dtype.__from_arrow__(column)
 
 
-def _arrow_component(array: Any) -> Any:
-    return array.__arrow_array__().slice(0)  # without the name that it had in an Arrow table
+def _get_arrow_column(array: Any) -> Any:
+    # Slicing drops the name that the column may have had in an Arrow table.
+    return array.__arrow_array__().slice(0)
 
 
-def _arrow(component: Any) -> Any:
-    if type(component) is not class_named("pyarrow:ChunkedArray"):
-        raise ValueError(f"expected an Arrow column, found {type(component).__name__}")
-    return component
+def _require_arrow_column(value: Any) -> Any:
+    # The class is looked up by name, because pandas works without pyarrow.
+    if type(value) is not class_named("pyarrow:ChunkedArray"):
+        raise ValueError(f"expected an Arrow column, found {type(value).__name__}")
+    return value
 
 
-def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
-    if not all(_index(ends).dtype.kind in "iufmM" for ends in (left, right)):
-        raise ValueError("the ends of intervals are neither numbers nor times")
-    return kind.from_arrays(left, right, require_type(str, closed))
+def _encode_intervals(interval_or_array: Any) -> list[Any]:
+    return [interval_or_array.left, interval_or_array.right, interval_or_array.closed]
 
 
-def _refusing_notes(shape: Shape) -> Shape:
-    """Wrap the codec of a pandas array or scalar to refuse objects with user-added attributes.
+def _decode_interval_array(cls: Any, left: Any, right: Any, closed: Any) -> Any:
+    for endpoints in (left, right):
+        if _require_index(endpoints).dtype.kind not in "iufmM":
+            raise ValueError("the ends of intervals are neither numbers nor times")
+    return cls.from_arrays(left, right, require_type(str, closed))
 
-    Such attributes would be lost in storage. Only public names count.
 
-    pandas itself sets only private attributes, which vary with its version and the object's
-    history.
+# --- The table of supported classes ---------------------------------------------------------------
+
+
+def _refuse_user_attributes(shape: Shape) -> Shape:
+    """Wrap the codec of a pandas array or scalar so that it refuses objects with added attributes.
+
+    Storing such an object would lose those attributes. Private attributes are ignored: pandas sets
+    its own, which vary with its version and with what has been done to the object.
     """
 
-    def checked(split: Callable[[Any], Collection[Any]], item: Any) -> Collection[Any]:
-        if getattr(item, "__dict__", None):
-            check_no_added_attributes(item, lambda name: name[:1] == "_", "store it separately")
-        return split(item)
+    def is_private(name: str) -> bool:
+        return name.startswith("_")
 
-    return Shape(
-        partial(checked, shape.components), shape.make, shape.key and partial(checked, shape.key)
-    )
+    def check_and_split(split: Callable[[Any], Collection[Any]], value: Any) -> Collection[Any]:
+        if getattr(value, "__dict__", None):
+            check_no_added_attributes(value, is_private, "store it separately")
+        return split(value)
 
+    encode = partial(check_and_split, shape.components)
+    key = None if shape.key is None else partial(check_and_split, shape.key)
+    return Shape(encode, shape.make, key=key)
+
+
+_FLAT_INDEX_SHAPE = Shape(_encode_index, _decode_index)
+_TIME_INDEX_SHAPE = Shape(_encode_time_index, _decode_time_index)
+_NULLABLE_ARRAY_SHAPE = Shape(_encode_nullable_array, _decode_nullable_array)
+_TIME_ARRAY_SHAPE = Shape(lambda array: [pandas.Index(array, copy=False)], _decode_time_array)
 
 _TABLES_AND_INDEXES: dict[type, Shape] = {
-    pandas.DataFrame: Shape(_frame_components, _of_frame, _frame_key),
-    pandas.Series: Shape(_series_components, _of_series),
-    **dict.fromkeys(
-        (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
-        Shape(lambda index: [_labels(_values(index)), *_names(index)], _of_index),
-    ),
-    **dict.fromkeys(
-        (pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_components, _of_times)
-    ),
-    pandas.RangeIndex: Shape(
-        lambda index: [_axis_component(index), _Zeros(len(index))], _of_range, _axis_component
-    ),
-    pandas.MultiIndex: Shape(
-        _multi_components,
-        _of_multi,
-        lambda index: [[*index.levels], [*index.codes], _names(index), index.sortorder],
-    ),
+    pandas.DataFrame: Shape(_encode_frame, _decode_frame, key=_frame_key),
+    pandas.Series: Shape(_encode_series, _decode_series),
+    pandas.Index: _FLAT_INDEX_SHAPE,
+    pandas.CategoricalIndex: _FLAT_INDEX_SHAPE,
+    pandas.PeriodIndex: _FLAT_INDEX_SHAPE,
+    pandas.IntervalIndex: _FLAT_INDEX_SHAPE,
+    pandas.DatetimeIndex: _TIME_INDEX_SHAPE,
+    pandas.TimedeltaIndex: _TIME_INDEX_SHAPE,
+    pandas.RangeIndex: Shape(_encode_range_index, _decode_range_index, key=_encode_axis),
+    pandas.MultiIndex: Shape(_encode_multi_index, _decode_multi_index, key=_multi_index_key),
 }
 _ARRAYS_AND_SCALARS: dict[type, Shape] = {
-    pandas.Categorical: Shape(
-        lambda array: [array.codes, _categories(array.categories), bool(array.ordered)],
-        _of_categorical,
-        lambda array: [array.codes, array.categories, bool(array.ordered)],
-    ),
-    **dict.fromkeys(
-        (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),
-        Shape(
-            _masked_components,
-            lambda kind, values, mask: kind(_vector(values, "biuf"), _vector(mask, "b")),
-        ),
-    ),
-    **dict.fromkeys(
-        (arrays.DatetimeArray, arrays.TimedeltaArray),
-        Shape(
-            lambda array: [pandas.Index(array, copy=False)],
-            lambda kind, index: require_type(
-                kind, _flat(index)._data
-            ),  # ``array`` may be read-only
-        ),
-    ),
-    arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _of_periods),
-    arrays.IntervalArray: Shape(
-        lambda array: [array.left, array.right, array.closed], _of_intervals
-    ),
+    pandas.Categorical: Shape(_encode_categorical, _decode_categorical, key=_categorical_key),
+    arrays.IntegerArray: _NULLABLE_ARRAY_SHAPE,
+    arrays.FloatingArray: _NULLABLE_ARRAY_SHAPE,
+    arrays.BooleanArray: _NULLABLE_ARRAY_SHAPE,
+    arrays.DatetimeArray: _TIME_ARRAY_SHAPE,
+    arrays.TimedeltaArray: _TIME_ARRAY_SHAPE,
+    arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _decode_period_array),
+    arrays.IntervalArray: Shape(_encode_intervals, _decode_interval_array),
     arrays.StringArray: Shape(
-        lambda array: [array.to_numpy(object, na_value=None), _has_na(array)],
-        _of_texts,
-        lambda array: [array._ndarray, _has_na(array)],
+        lambda array: [array.to_numpy(object, na_value=None), _uses_pandas_na(array)],
+        _decode_python_strings,
+        key=lambda array: [array._ndarray, _uses_pandas_na(array)],
     ),
     arrays.ArrowStringArray: Shape(
-        lambda array: [_arrow_component(array), _has_na(array)], _of_arrow_texts
+        lambda array: [_get_arrow_column(array), _uses_pandas_na(array)],
+        _decode_arrow_strings,
     ),
     arrays.ArrowExtensionArray: Shape(
-        lambda array: [_arrow_component(array)], lambda kind, column: kind(_arrow(column))
+        lambda array: [_get_arrow_column(array)],
+        lambda cls, column: cls(_require_arrow_column(column)),
     ),
-    pandas.Timestamp: Shape(_timestamp_components, _of_timestamp),
+    pandas.Timestamp: Shape(_encode_timestamp, _decode_timestamp),
     pandas.Timedelta: Shape(
-        lambda span: [span.asm8], lambda kind, span: kind(require_type(numpy.timedelta64, span))
+        lambda duration: [duration.asm8],
+        lambda cls, duration: cls(require_type(numpy.timedelta64, duration)),
     ),
-    pandas.Period: Shape(
-        lambda period: [period.ordinal, period.freqstr],
-        lambda kind, ordinal, freq: kind(ordinal=require_type(int, ordinal), freq=_freq(freq)),
-    ),
+    pandas.Period: Shape(lambda period: [period.ordinal, period.freqstr], _decode_period),
     pandas.Interval: Shape(
-        lambda interval: [interval.left, interval.right, interval.closed],
-        lambda kind, left, right, closed: kind(left, right, require_type(str, closed)),
+        _encode_intervals,
+        lambda cls, left, right, closed: cls(left, right, require_type(str, closed)),
     ),
-    type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),
-    type(pandas.NaT): Shape(lambda missing: [], lambda kind: pandas.NaT),
+    type(pandas.NA): Shape(lambda missing: [], lambda cls: pandas.NA),
+    type(pandas.NaT): Shape(lambda missing: [], lambda cls: pandas.NaT),
 }
 SHAPES: Final = _TABLES_AND_INDEXES | {
-    kind: _refusing_notes(shape) for kind, shape in _ARRAYS_AND_SCALARS.items()
+    cls: _refuse_user_attributes(shape) for cls, shape in _ARRAYS_AND_SCALARS.items()
 }

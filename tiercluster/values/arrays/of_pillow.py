@@ -1,4 +1,4 @@
-"""Pillow's images, as raw pixels: the reader runs no decoder of an image format."""
+"""Serialization of Pillow's images as raw pixels, so that readers never run an image decoder."""
 
 from __future__ import annotations
 
@@ -16,123 +16,206 @@ from tiercluster.values.allowed import require_type
 from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
-_INDEXED = ("P", "PA")
-_LEFT_BY_SAVE = ("encoderinfo", "encoderconfig", "_default_encoderinfo")
-_OWN = frozenset((*vars(Image.new("L", (1, 1))), "format", *_LEFT_BY_SAVE))
+_StoredPalette = tuple[str, bytes]  # the mode and the colors
+
+_BILEVEL_MODE = "1"
+_MODES_WITH_PALETTE = ("P", "PA")
+_ATTRIBUTES_SET_BY_SAVE = ("encoderinfo", "encoderconfig", "_default_encoderinfo")
+_PILLOW_ATTRIBUTES = frozenset((*vars(Image.new("L", (1, 1))), "format", *_ATTRIBUTES_SET_BY_SAVE))
 
 
-def _encode(image: Any) -> list[Any]:
-    check_no_added_attributes(image, _OWN.__contains__, "put it in the image's info")
-    _check_exif(image)
+def _encode_image(image: Any) -> list[Any]:
+    """Return the components of an image, raising `WouldBeLost` if they would not restore it."""
+    _check_no_user_attributes(image)
+    _check_exif_is_unedited(image)
+
     image.load()
-    # ``tobytes`` would reduce each pixel of mode 1 to a bit, though it can hold any byte.
-    raw = bytes(image.im) if image.mode == "1" else image.tobytes()
-    pixels = numpy.frombuffer(raw or bytes(_size_bytes(image.mode, *image.size)), numpy.uint8)
-    size = map(int, image.size)
-    return [image.mode, *size, pixels, *_palettes(image), image.info, image.format]
+    width, height = image.size
+    return [
+        image.mode,
+        int(width),
+        int(height),
+        _read_pixels(image),
+        _encode_native_palette(image),
+        _encode_palette_attribute(image),
+        image.info,
+        image.format,
+    ]
 
 
-def _pickled(image: Any) -> Any:
+def _read_pixels(image: Any) -> Any:
+    """Return the pixels of a loaded image as a flat array of bytes."""
+    if image.mode == _BILEVEL_MODE:
+        # ``tobytes`` would reduce each pixel to one bit, although it can hold any byte.
+        data = bytes(image.im)
+    else:
+        data = image.tobytes()
+
+    if not data:  # An empty image is stored with padding in place of pixels.
+        width, height = image.size
+        data = bytes(_stored_size_bytes(image.mode, width, height))
+    return numpy.frombuffer(data, numpy.uint8)
+
+
+def _encode_native_palette(image: Any) -> _StoredPalette | None:
+    """Return the palette that Pillow's C code holds, and which ``convert()`` uses."""
+    if image.mode not in _MODES_WITH_PALETTE:
+        return None
+    mode = image.im.getpalettemode()
+    return mode, image.im.getpalette(mode, mode)
+
+
+def _encode_palette_attribute(image: Any) -> _StoredPalette | None:
+    """Return the image's ``palette`` attribute, which may differ from the native palette."""
+    if not image.palette:
+        return None
+    stored = (image.palette.mode, image.palette.tobytes())
+    _decode_palette(stored)  # Refuse now what a reader would refuse.
+    return stored
+
+
+def _reduce_for_pickle(image: Any) -> Any:
     """Raise `WouldBeLost` if pickling would lose frames, attributes or EXIF edits of the image.
 
     Otherwise return NotImplemented, so that Pillow's own pickle is used.
     """
     if getattr(image, "is_animated", False):
         raise WouldBeLost("all but the current frame of the image would be lost; store its copy()")
+
+    # Subclasses, such as those of opened files, have further attributes of their own.
     if type(image) is Image.Image:
-        check_no_added_attributes(image, _OWN.__contains__, "put it in the image's info")
-    _check_exif(image)
+        _check_no_user_attributes(image)
+
+    _check_exif_is_unedited(image)
     return NotImplemented
 
 
-def _check_exif(image: Any) -> None:
-    """Raise `WouldBeLost` if the result of ``getexif`` was edited, and differs from ``info``."""
-    if image._exif is not None:
-        fresh = Image.Image()
-        fresh.info = image.info
-        if fresh.getexif().tobytes() != image._exif.tobytes():
-            raise WouldBeLost(
-                "the changes to its EXIF data would be lost; set "
-                "image.info['exif'] = image.getexif().tobytes(), and use image.copy()"
-            )
+def _check_no_user_attributes(image: Any) -> None:
+    check_no_added_attributes(
+        image, lambda name: name in _PILLOW_ATTRIBUTES, "put it in the image's info"
+    )
 
 
-def _palettes(image: Any) -> list[Any]:
-    """Return the palette that ``convert`` uses and the ``palette`` attribute, which may differ."""
-    used = None
-    if image.mode in _INDEXED:
-        mode = image.im.getpalettemode()
-        used = mode, image.im.getpalette(mode, mode)
-    shown = image.palette and (image.palette.mode, image.palette.tobytes())
-    if shown:
-        _palette(*shown)  # run the reader's checks
-    return [used, shown]
+def _check_exif_is_unedited(image: Any) -> None:
+    """Raise `WouldBeLost` if the application has edited the object that ``getexif()`` returned.
+
+    Only ``image.info`` is stored, and Pillow does not write such edits back to it.
+    """
+    current_exif = image._exif
+    if current_exif is None:  # ``getexif()`` was never called.
+        return
+
+    restored = Image.Image()
+    restored.info = image.info
+    if restored.getexif().tobytes() != current_exif.tobytes():
+        raise WouldBeLost(
+            "the changes to its EXIF data would be lost; set "
+            "image.info['exif'] = image.getexif().tobytes(), and use image.copy()"
+        )
 
 
-def _decode(mode: str, width: int, height: int, pixels: Any, *rest: Any) -> Any:
-    used, shown, info, file_format = rest
-    if pixels.dtype != numpy.uint8 or pixels.shape != (_size_bytes(mode, width, height),):
+def _decode_image(
+    mode: str,
+    width: int,
+    height: int,
+    pixels: Any,
+    native_palette: _StoredPalette | None,
+    palette_attribute: _StoredPalette | None,
+    info: dict[Any, Any],
+    file_format: str | None,
+) -> Any:
+    """Rebuild an image from untrusted components, raising ValueError if they do not agree."""
+    if pixels.dtype != numpy.uint8 or pixels.shape != (_stored_size_bytes(mode, width, height),):
         raise ValueError("an image does not have as many pixels as its size says")
-    if (used is not None) != (mode in _INDEXED):
+
+    has_palette = native_palette is not None
+    needs_palette = mode in _MODES_WITH_PALETTE
+    if has_palette != needs_palette:
         raise ValueError("the palette does not fit the mode of its image")
-    image = Image.new(mode, (width, height), None)
-    if width and height and mode == "1":
-        image.putdata(pixels.tobytes())
-    elif width and height:
-        image.frombytes(pixels.data)
-    if used is not None:
-        palette = _palette(*used)
+
+    image = _image_from_pixels(mode, width, height, pixels)
+    if native_palette is not None:
+        palette = _decode_palette(native_palette)
         image.im.putpalette(palette.mode, palette.mode, bytes(palette.palette))
-    image.palette = None if shown is None else _palette(*shown)
+
+    image.palette = None if palette_attribute is None else _decode_palette(palette_attribute)
     image.info = info
     image.format = file_format
     return image
 
 
-def _size_bytes(mode: str, width: int, height: int) -> int:
-    """Return the stored size of an image's pixels.
+def _image_from_pixels(mode: str, width: int, height: int, pixels: Any) -> Any:
+    """Create an image from a flat array of bytes, as `_read_pixels` returns it."""
+    image = Image.new(mode, (width, height), color=None)
+    if width == 0 or height == 0:  # The array holds only padding.
+        return image
 
-    An empty image is padded to one row or column, because Pillow allocates memory for each side.
+    if mode == _BILEVEL_MODE:
+        # We store a byte for each pixel, but ``frombytes`` would expect a bit.
+        image.putdata(pixels.tobytes())
+    else:
+        image.frombytes(pixels.data)
+    return image
+
+
+def _stored_size_bytes(mode: str, width: int, height: int) -> int:
+    """Return how many bytes are stored for the pixels of an image with this mode and size.
+
+    An empty image is padded to one row or column. Pillow allocates memory even for an image of
+    0 x 1,000,000 pixels, and the padding keeps that in proportion to the stored size.
     """
     if mode not in Image.MODES or min(width, height) < 0:
         raise ValueError("an image has an invalid mode or size")
-    known = ImageMode.getmode(mode)
-    return max(1, width) * max(1, height) * len(known.bands) * int(known.typestr[-1])
+
+    descriptor = ImageMode.getmode(mode)
+    bytes_per_band = int(descriptor.typestr[-1])  # for example, 2 for "<u2"
+    bytes_per_pixel = len(descriptor.bands) * bytes_per_band
+    return max(1, width) * max(1, height) * bytes_per_pixel
 
 
-def _palette(mode: Any, colors: Any) -> Any:
+def _decode_palette(stored: _StoredPalette) -> Any:
     """Build a palette, raising ValueError for a mode that the installed Pillow lacks.
 
     Before version 13, Pillow's native code follows a null pointer for such a mode. The ``palette``
     attribute reaches that code too, once something is drawn.
     """
-    if require_type(str, mode) not in _palette_modes():
-        modes = " or ".join(_palette_modes())
+    mode, colors = stored
+    if require_type(str, mode) not in _supported_palette_modes():
+        modes = " or ".join(_supported_palette_modes())
         raise ValueError(f"the mode of a palette must be {modes}, not {mode!r:.20}")
     return ImagePalette(mode, require_type(bytes, colors))
 
 
 @cache
-def _palette_modes() -> tuple[str, ...]:
+def _supported_palette_modes() -> tuple[str, ...]:
     """Return the palette modes that the installed Pillow supports natively.
 
-    Only later versions have CMYK. In earlier ones, the public ``putpalette`` converts it.
+    Only later versions support CMYK. Earlier ones convert such a palette to another mode, which
+    shows when one is set on a test image.
     """
-    probe = Image.new("P", (1, 1))
-    probe.putpalette(bytes(4), "CMYK")
-    probe.load()
-    return ("RGB", "RGBA", "CMYK") if probe.im.getpalettemode() == "CMYK" else ("RGB", "RGBA")
+    test_image = Image.new("P", (1, 1))
+    test_image.putpalette(bytes(4), "CMYK")
+    test_image.load()
+
+    if test_image.im.getpalettemode() == "CMYK":
+        return ("RGB", "RGBA", "CMYK")
+    return ("RGB", "RGBA")
 
 
-_COMPONENTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
+_COMPONENT_TYPES = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
+_IMAGE_SHAPE = checked_shape(_COMPONENT_TYPES, _encode_image, _decode_image)
 SHAPES: Final[dict[type, Shape]] = {
-    Image.Image: checked_shape(_COMPONENTS, _encode, _decode)._replace(pickled=_pickled),
-    iTXt: checked_shape(  # a text in the ``info`` of a PNG, such as the XMP of a screenshot
-        (str, str | None, str | None), lambda text: (str(text), text.lang, text.tkey), iTXt
+    Image.Image: _IMAGE_SHAPE._replace(pickled=_reduce_for_pickle),
+    # A text in the ``info`` of a PNG, such as the XMP of a screenshot.
+    iTXt: checked_shape(
+        (str, str | None, str | None),
+        encode=lambda text: (str(text), text.lang, text.tkey),
+        decode=iTXt,
     ),
-    IFDRational: checked_shape(  # the resolution in the ``info`` of a photo
+    # The resolution in the ``info`` of a photo.
+    IFDRational: checked_shape(
         (int | float | Fraction, int),
-        lambda ratio: (ratio.numerator, ratio.denominator),
-        IFDRational,
+        encode=lambda ratio: (ratio.numerator, ratio.denominator),
+        decode=IFDRational,
     ),
 }

@@ -1,13 +1,11 @@
-"""Frames and series of polars as Arrow IPC streams.
+"""Serialization and hashing of polars's frames and series, using Arrow's IPC stream format.
 
-They go by way of pyarrow, which validates a stream before polars sees it.
+The data goes through pyarrow, which validates a stream before polars sees it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any, Final
 
 import polars
@@ -19,182 +17,293 @@ from tiercluster.values.digests import MIN_REMEMBERED_BYTES, remembered
 from tiercluster.values.headroom import require_memory
 from tiercluster.values.shapes import Shape
 
-from .of_pyarrow import Stream, column_digest, memory, read_stream
+from .of_pyarrow import StreamSection, hash_column, raw_column_bytes, read_stream
 
 # Earlier versions of polars export a slice with nulls with its offset applied twice. Arrow refuses
 # that for a struct, but for an ``Array`` it reads wrong cells or crashes.
-SOUND_VERSION: Final = (1, 44, 2)
-_VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
+MIN_VERSION_FOR_ARRAYS: Final = (1, 44, 2)
+_VERSION = tuple(int(number) for number in re.findall(r"\d+", polars.__version__))
 
 # polars 1 hashes a category again for each cell that has it. This limits the bytes that it hashes,
 # for each cell and each byte of the categories.
 MAX_CATEGORY_READS: Final = 1024
 # If a column's buffers are this many times larger than its cells, copying the cells is quicker.
 MAX_UNUSED_RATIO: Final = 8
-_VIEW_BYTES = 16  # the overhead per string, which ``estimated_size`` leaves out
+_OVERHEAD_BYTES_PER_STRING = 16  # ``estimated_size()`` leaves it out
 
-# The Arrow types that polars writes. It would convert others, which may multiply their size.
-_FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
-_NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
-_UNSORTED, _ASCENDING, _DESCENDING = range(3)
+_POLARS_ATTRIBUTES = ("_df", "_s")
 
-
-def _frame_components(frame: Any) -> list[Any]:
-    _check_attributes(frame)
-    _check_dtypes(frame)
-    require_memory(_conversion_bytes(frame))
-    table = _as_arrow(frame)
-    _check_categories(table)
-    orders = bytes(map(_order_of, frame.get_columns()))
-    return [Stream(table), orders] if any(orders) else [Stream(table)]
+# The sorted flag of a column, which is stored as one byte.
+_UNSORTED = 0
+_ASCENDING = 1
+_DESCENDING = 2
 
 
-def _conversion_bytes(frame: Any) -> int:
-    """Estimate what `_as_arrow` allocates: it copies all columns but numbers in a single chunk."""
+# --- Writing --------------------------------------------------------------------------------------
+
+
+def _encode_frame(frame: Any) -> list[Any]:
+    """Return a frame as an Arrow stream, followed by its columns' sorted flags if any is set."""
+    _check_no_user_attributes(frame)
+    _check_dtypes_survive_arrow(frame)
+    require_memory(_estimate_conversion_bytes(frame))
+
+    table = _to_arrow(frame)
+    _check_category_lengths(table)  # Refuse now what a reader would refuse.
+
+    sorted_flags = [_verify_sorted_flag(column) for column in frame.get_columns()]
+    if all(flag == _UNSORTED for flag in sorted_flags):
+        return [StreamSection(table)]
+    return [StreamSection(table), bytes(sorted_flags)]
+
+
+def _encode_series(series: Any) -> list[Any]:
+    _check_no_user_attributes(series)
+    return _encode_frame(series.to_frame())
+
+
+def _check_no_user_attributes(frame_or_series: Any) -> None:
+    check_no_added_attributes(
+        frame_or_series, lambda name: name in _POLARS_ATTRIBUTES, "store it separately"
+    )
+
+
+def _estimate_conversion_bytes(frame: Any) -> int:
+    """Estimate how much memory converting the frame to Arrow allocates.
+
+    The conversion copies every column, except numbers and times that are in a single chunk.
+    """
     size_bytes = 0
     for column in frame.get_columns():
         is_fixed_width = column.dtype.is_numeric() or column.dtype.is_temporal()
         if not is_fixed_width:
-            size_bytes += column.estimated_size() + _VIEW_BYTES * len(column)
+            size_bytes += column.estimated_size() + _OVERHEAD_BYTES_PER_STRING * len(column)
         elif column.n_chunks() > 1:
             size_bytes += column.estimated_size()
     return size_bytes
 
 
-def _check_dtypes(frame: Any) -> None:
-    if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
+def _check_dtypes_survive_arrow(frame: Any) -> None:
+    """Raise TypeError unless the frame would come back from Arrow with the same dtypes."""
+    # Searching the ``repr`` also finds an Array that is nested in another dtype.
+    if _VERSION < MIN_VERSION_FOR_ARRAYS and "Array(" in repr(frame.dtypes):
         raise TypeError(
             "the Array dtype requires a newer polars: pip install 'tiercluster[polars]'"
         )
-    with suppress(ValueError):
-        if _frame(_as_arrow(frame.clear())).schema == frame.schema:
-            return
-    raise _unsupported(frame)
+
+    # Try the round trip on a copy without rows.
+    try:
+        empty_table = _to_arrow(frame.clear())
+        is_schema_kept = _from_arrow(empty_table).schema == frame.schema
+    except ValueError:
+        is_schema_kept = False
+
+    if not is_schema_kept:
+        raise _unsupported_dtype_error(frame)
 
 
-def _as_arrow(frame: Any) -> Any:
+def _to_arrow(frame: Any) -> Any:
     try:
         return frame.rechunk().to_arrow()
     except (ValueError, polars.exceptions.PanicException):
-        raise _unsupported(frame) from None
+        raise _unsupported_dtype_error(frame) from None
 
 
-def _unsupported(frame: Any) -> TypeError:
+def _unsupported_dtype_error(frame: Any) -> TypeError:
     return TypeError(
         "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
         f"cast(): {frame.schema!s:.200}"
     )
 
 
+# --- Hashing --------------------------------------------------------------------------------------
+
+
 def _frame_key(frame: Any) -> list[Any]:
-    _check_attributes(frame)
-    _check_dtypes(frame)
+    """Return the values that identify a frame in a cache key."""
+    _check_no_user_attributes(frame)
+    _check_dtypes_survive_arrow(frame)
+
     columns = frame.get_columns()
-    schema = _as_arrow(frame.clear()).schema.serialize().to_pybytes()
-    return [schema, frame.height, bytes(map(_flag_of, columns)), *map(_column_key, columns)]
+    schema = _to_arrow(frame.clear()).schema.serialize().to_pybytes()
+    sorted_flags = bytes(_read_sorted_flag(column) for column in columns)
+    column_hashes = [_hash_series_cached(column) for column in columns]
+    return [schema, frame.height, sorted_flags, *column_hashes]
 
 
 def _series_key(series: Any) -> list[Any]:
-    _check_attributes(series)
+    _check_no_user_attributes(series)
     return _frame_key(series.to_frame())
 
 
-def _column_key(column: Any) -> bytes:
-    def compute() -> bytes:
-        return column_digest(_as_arrow(column.to_frame()).column(0))
+def _hash_series(series: Any) -> bytes:
+    return hash_column(_to_arrow(series.to_frame()).column(0))
 
-    size_bytes = column.estimated_size() + _VIEW_BYTES * len(column)
+
+def _hash_series_cached(series: Any) -> bytes:
+    """Hash a series's cells, reusing the result if it is large and was hashed before."""
+    size_bytes = series.estimated_size() + _OVERHEAD_BYTES_PER_STRING * len(series)
     if size_bytes < MIN_REMEMBERED_BYTES:
-        return compute()
-    # At the newest level, text is not copied. But a slice brings the whole column's text along.
-    (raw,) = column.to_frame().to_arrow(compat_level=polars.CompatLevel.newest()).columns
-    if raw.get_total_buffer_size() > MAX_UNUSED_RATIO * size_bytes:
-        return compute()
-    return remembered(lambda: [b"polars", *memory(raw)], compute)
+        return _hash_series(series)
+
+    # At the newest compatibility level, polars exports its buffers without copying any text.
+    table = series.to_frame().to_arrow(compat_level=polars.CompatLevel.newest())
+    (arrow_column,) = table.columns
+
+    # A slice shares the text of the whole column. If it uses only a little of that, hashing its
+    # cells is quicker than recognizing its buffers.
+    if arrow_column.get_total_buffer_size() > MAX_UNUSED_RATIO * size_bytes:
+        return _hash_series(series)
+
+    return remembered(
+        lambda: [b"polars", *raw_column_bytes(arrow_column)], lambda: _hash_series(series)
+    )
 
 
-def _series_components(series: Any) -> list[Any]:
-    _check_attributes(series)
-    return _frame_components(series.to_frame())
+# --- Sorted flags ---------------------------------------------------------------------------------
 
 
-def _check_attributes(item: Any) -> None:
-    check_no_added_attributes(item, ("_df", "_s").__contains__, "store it separately")
-
-
-def _flag_of(column: Any) -> int:
-    """Return the column's sorted flag; _UNSORTED for a nested column, which is costly to check."""
-    flags = column.flags
-    if column.dtype.is_nested() or not (flags["SORTED_ASC"] or flags["SORTED_DESC"]):
+def _read_sorted_flag(column: Any) -> int:
+    """Return the order in which polars believes the column to be sorted."""
+    if column.dtype.is_nested():  # The flag is dropped, because it would be costly to verify.
         return _UNSORTED
-    return _DESCENDING if flags["SORTED_DESC"] else _ASCENDING
+
+    flags = column.flags
+    if flags["SORTED_DESC"]:
+        return _DESCENDING
+    if flags["SORTED_ASC"]:
+        return _ASCENDING
+    return _UNSORTED
 
 
-def _order_of(column: Any) -> int:
-    if (order := _flag_of(column)) != _UNSORTED:
-        _check_sorted(column, is_descending=order == _DESCENDING)
-    return order
+def _verify_sorted_flag(column: Any) -> int:
+    """Return the column's sorted flag, raising ValueError if its cells contradict the flag."""
+    flag = _read_sorted_flag(column)
+    if flag != _UNSORTED:
+        _check_is_sorted(column, descending=flag == _DESCENDING)
+    return flag
 
 
-def _with_order(column: Any, order: int) -> Any:
-    if order == _UNSORTED:
+def _apply_sorted_flag(column: Any, flag: int) -> Any:
+    """Return the column with a stored sorted flag set, after checking that the flag is true."""
+    if flag == _UNSORTED:
         return column
-    if order > _DESCENDING or column.dtype.is_nested():
+    if flag not in (_ASCENDING, _DESCENDING) or column.dtype.is_nested():
         raise ValueError("this sorted flag was not written by polars")
-    _check_sorted(column, is_descending=order == _DESCENDING)
-    return column.set_sorted(descending=order == _DESCENDING)
+
+    descending = flag == _DESCENDING
+    _check_is_sorted(column, descending=descending)
+    return column.set_sorted(descending=descending)
 
 
-def _check_sorted(column: Any, *, is_descending: bool) -> None:
+def _check_is_sorted(column: Any, *, descending: bool) -> None:
     """Raise ValueError unless a column that is flagged as sorted really is.
 
     polars trusts the flag, so `max`, joins and groups would give wrong results.
     """
-    name = column.name
-    is_text = column.dtype == polars.Categorical
-    column = column.alias("cells")  # polars would take a name such as ``^a$`` for a pattern
-    if is_text:  # compare each category once, as many cells may have the same long one
-        codes = column.to_physical()
-        column = column.filter(codes.ne_missing(codes.shift(1)))
-    # `is_sorted` would trust the flag too, so the cells are compared with their neighbours.
-    nulls = column.null_count()
-    cells = column.slice(nulls) if column.head(1).null_count() else column.head(len(column) - nulls)
-    is_sorted = not cells.null_count() and not (is_text and cells.n_unique() < len(cells))
-    if is_sorted and len(cells) > 1:
-        cells = cells.cast(polars.String) if is_text else cells.to_physical()
-        earlier = cells.head(-1)
-        later = cells.slice(1)
-        is_sorted = (earlier >= later if is_descending else earlier <= later).all()
-    if not is_sorted:
-        raise ValueError(f"the column {name!r:.100} is flagged as sorted, but is not; sort() it")
+    # Rename the column, because polars would interpret a name such as ``^a$`` as a pattern.
+    if not _is_sorted(column.alias("cells"), descending=descending):
+        raise ValueError(
+            f"the column {column.name!r:.100} is flagged as sorted, but is not; sort() it"
+        )
 
 
-def _frame(table: Any, orders: bytes = b"") -> Any:
-    if not _are_native(table.schema) or any(column.num_chunks > 1 for column in table.columns):
+def _is_sorted(column: Any, *, descending: bool) -> bool:
+    """Return whether a column's cells are in order, with all its nulls at one end.
+
+    ``Series.is_sorted()`` cannot answer this, because it trusts the column's sorted flag.
+    """
+    is_categorical = column.dtype == polars.Categorical
+    if is_categorical:
+        # Many cells may have the same long category, so compare each category only once.
+        column = _drop_consecutive_repeats(column)
+
+    cells = _strip_nulls_from_one_end(column)
+    if cells.null_count() > 0:
+        return False
+    if is_categorical and cells.n_unique() < len(cells):  # A category occurs in two places.
+        return False
+    if len(cells) < 2:
+        return True
+
+    # Categories are ordered by their text, not by their codes.
+    values = cells.cast(polars.String) if is_categorical else cells.to_physical()
+    earlier = values.head(-1)
+    later = values.slice(1)
+    is_pair_in_order = earlier >= later if descending else earlier <= later
+    return bool(is_pair_in_order.all())
+
+
+def _drop_consecutive_repeats(categorical: Any) -> Any:
+    codes = categorical.to_physical()
+    differs_from_previous = codes.ne_missing(codes.shift(1))
+    return categorical.filter(differs_from_previous)
+
+
+def _strip_nulls_from_one_end(column: Any) -> Any:
+    """Drop as many cells as the column has nulls: the first ones if it starts with a null.
+
+    Otherwise drop the last ones. Nulls remain in the result unless they were all at that end.
+    """
+    null_count = column.null_count()
+    starts_with_null = column.head(1).null_count() > 0
+    if starts_with_null:
+        return column.slice(null_count)
+    return column.head(len(column) - null_count)
+
+
+# --- Reading --------------------------------------------------------------------------------------
+
+
+def _decode_frame(cls: type, section: Any, sorted_flags: Any = b"") -> Any:
+    return _from_arrow(read_stream(section), sorted_flags)
+
+
+def _decode_series(cls: type, section: Any, sorted_flags: Any = b"") -> Any:
+    (series,) = _decode_frame(cls, section, sorted_flags).get_columns()
+    return series
+
+
+def _from_arrow(table: Any, sorted_flags: bytes = b"") -> Any:
+    """Convert an untrusted Arrow table to a frame; raise ValueError unless polars wrote it.
+
+    ``sorted_flags`` has a byte for each column, or is empty if no column is flagged as sorted.
+    """
+    has_polars_fields = all(_is_polars_field(field) for field in table.schema)
+    if not has_polars_fields or any(column.num_chunks > 1 for column in table.columns):
         raise ValueError("this table was not written by polars")
-    _check_categories(table)
-    if names := table.column_names:  # polars would invent a name for an unnamed column
-        table = table.rename_columns([str(at) for at in range(len(names))])
+    _check_category_lengths(table)
+
+    # Convert under temporary names, because polars would invent a name for an unnamed column.
+    names = table.column_names
+    if names:
+        table = table.rename_columns([str(position) for position in range(len(names))])
+
     try:
         frame = polars.from_arrow(table, rechunk=False)
-        if require_type(bytes, orders):
-            pairs = zip(frame.get_columns(), orders, strict=True)
-            frame = polars.DataFrame([_with_order(column, order) for column, order in pairs])
+        if require_type(bytes, sorted_flags):
+            pairs = zip(frame.get_columns(), sorted_flags, strict=True)
+            frame = polars.DataFrame([_apply_sorted_flag(column, flag) for column, flag in pairs])
         frame.columns = names
-    except polars.exceptions.PanicException as error:  # not an `Exception`
+    except polars.exceptions.PanicException as error:  # Callers' ``except Exception`` misses it.
         raise ValueError(f"polars cannot read this table: {error}") from None
     return frame
 
 
-def _check_categories(table: Any) -> None:
-    arrays = [chunk for column in table.columns for chunk in column.chunks]
-    while arrays:
-        kind = (array := arrays.pop()).type
-        if types.is_struct(kind):
-            arrays += map(array.field, range(kind.num_fields))
-        elif kind.num_fields:
-            arrays.append(array.values)
-        elif types.is_dictionary(kind) and _repeats_long_categories(array):
+def _check_category_lengths(table: Any) -> None:
+    """Raise ValueError if polars would take too long to read a table's categorical columns.
+
+    The search includes categoricals that are nested in structs and lists.
+    """
+    pending = [chunk for column in table.columns for chunk in column.chunks]
+    while pending:
+        array = pending.pop()
+        arrow_type = array.type
+        if types.is_struct(arrow_type):
+            pending.extend(array.field(position) for position in range(arrow_type.num_fields))
+        elif arrow_type.num_fields > 0:  # a list
+            pending.append(array.values)
+        elif types.is_dictionary(arrow_type) and _repeats_long_categories(array):
             raise ValueError(
                 f"many cells repeat categories of more than {MAX_CATEGORY_READS} bytes; shorten "
                 "the categories, or cast() the column to String"
@@ -202,47 +311,69 @@ def _check_categories(table: Any) -> None:
 
 
 def _repeats_long_categories(array: Any) -> bool:
-    lengths = compute.binary_length(array.dictionary)
-    if (compute.max(lengths).as_py() or 0) <= MAX_CATEGORY_READS:
+    """Return whether reading an Arrow dictionary array would cost far more than its size.
+
+    polars 1 hashes the text of a category again for each cell that has it.
+    """
+    category_lengths = compute.binary_length(array.dictionary)
+    longest = compute.max(category_lengths).as_py()
+    if longest is None or longest <= MAX_CATEGORY_READS:
         return False
-    hashed_bytes = compute.sum(lengths.take(array.indices), min_count=0).as_py()
-    return bool(hashed_bytes > MAX_CATEGORY_READS * (len(array) + compute.sum(lengths).as_py()))
+
+    cell_lengths = category_lengths.take(array.indices)
+    hashed_bytes = compute.sum(cell_lengths, min_count=0).as_py()
+    stored_size = len(array) + compute.sum(category_lengths).as_py()
+    return bool(hashed_bytes > MAX_CATEGORY_READS * stored_size)
 
 
-def _are_native(fields: Iterable[Any]) -> bool:
-    return all(_is_native(field.type) and _is_utf8(field) for field in fields)
+def _is_polars_field(field: Any) -> bool:
+    return _is_polars_type(field.type) and _has_only_utf8_text(field)
 
 
-def _is_utf8(field: Any) -> bool:
-    """Return whether a field's texts are UTF-8. Arrow does not check that, and polars panics."""
+def _has_only_utf8_text(field: Any) -> bool:
+    """Return whether the name, time zone and metadata of an Arrow field are valid UTF-8.
+
+    Arrow does not check that, and polars panics if they are not.
+    """
     try:
-        texts = [field.name, getattr(field.type, "tz", None)]  # pyarrow decodes these two
-        texts += (text.decode() for pair in (field.metadata or {}).items() for text in pair)
+        # pyarrow decodes these two attributes when they are read.
+        _ = field.name
+        _ = getattr(field.type, "tz", None)
+
+        for key, value in (field.metadata or {}).items():
+            key.decode()
+            value.decode()
     except UnicodeDecodeError:
         return False
     return True
 
 
-def _is_native(kind: Any) -> bool:
-    if types.is_dictionary(kind):
-        return bool(types.is_large_string(kind.value_type))
-    if types.is_fixed_size_list(kind) and not kind.list_size:  # polars 1 cannot read it back
+def _is_polars_type(arrow_type: Any) -> bool:
+    """Return whether this is one of the Arrow types that polars writes.
+
+    polars would convert any other type when reading it, which may multiply the size of the data.
+    """
+    if types.is_dictionary(arrow_type):
+        return bool(types.is_large_string(arrow_type.value_type))
+
+    is_fixed_size_list = types.is_fixed_size_list(arrow_type)
+    if is_fixed_size_list and arrow_type.list_size == 0:  # polars 1 cannot read it back.
         return False
-    if any(matches(kind) for matches in _NESTED):
-        return _are_native(map(kind.field, range(kind.num_fields)))
-    return types.is_null(kind) or any(matches(kind) for matches in _FLAT)
 
+    if is_fixed_size_list or types.is_large_list(arrow_type) or types.is_struct(arrow_type):
+        fields = (arrow_type.field(position) for position in range(arrow_type.num_fields))
+        return all(_is_polars_field(field) for field in fields)
 
-def _of_frame(kind: type, section: Any, orders: Any = b"") -> Any:
-    return _frame(read_stream(section), orders)
-
-
-def _of_series(kind: type, section: Any, orders: Any = b"") -> Any:
-    (series,) = _of_frame(kind, section, orders).get_columns()
-    return series
+    return bool(
+        types.is_null(arrow_type)
+        or types.is_primitive(arrow_type)
+        or types.is_decimal128(arrow_type)
+        or types.is_large_string(arrow_type)
+        or types.is_large_binary(arrow_type)
+    )
 
 
 SHAPES: Final[dict[type, Shape]] = {
-    polars.DataFrame: Shape(_frame_components, _of_frame, _frame_key),
-    polars.Series: Shape(_series_components, _of_series, _series_key),
+    polars.DataFrame: Shape(_encode_frame, _decode_frame, key=_frame_key),
+    polars.Series: Shape(_encode_series, _decode_series, key=_series_key),
 }

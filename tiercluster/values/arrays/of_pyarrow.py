@@ -1,8 +1,10 @@
-"""Arrow's tables, batches and arrays as IPC streams. The metadata of a schema is kept, not used."""
+"""Serialization and hashing of Arrow's tables, batches and arrays, using Arrow's IPC stream format.
+
+The metadata of a schema is stored and returned, but never acted on.
+"""
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
@@ -18,19 +20,24 @@ from tiercluster.values.digests import digest, remembered
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
-from .ipc import padding_needed
+from .ipc import validate_stream
 
 try:
     import numpy
 except ImportError:  # pyarrow works without it
     numpy = None
 
-LONG_ROWS = 10_000  # from this chunk length on, `_validate` tries its ASCII shortcut
-MAX_ASCII_BYTES = 256  # for each row; more would be long strings, or the rest of a sliced array
+# Text is first checked for being ASCII if its chunks have at least this many rows.
+MIN_ROWS_FOR_ASCII_CHECK: Final = 10_000
+# More than this would be long strings, or the unused remainder of a sliced array.
+MAX_ASCII_BYTES_PER_ROW: Final = 256
 
-_WRITE = pyarrow.ipc.IpcWriteOptions(use_threads=False)  # else the environment picks the version
-_READ = pyarrow.ipc.IpcReadOptions(use_threads=False)
-_OFFSETS: dict[str, Literal["i", "q"]] = {
+# Without explicit options, environment variables could choose another version of the format.
+_WRITE_OPTIONS = pyarrow.ipc.IpcWriteOptions(use_threads=False)
+_READ_OPTIONS = pyarrow.ipc.IpcReadOptions(use_threads=False)
+
+_OffsetFormat = Literal["i", "q"]  # the `struct` codes for 32 and 64 bits
+_OFFSET_FORMATS_OF_STRINGS: dict[str, _OffsetFormat] = {
     "string": "i",
     "binary": "i",
     "large_string": "q",
@@ -38,150 +45,223 @@ _OFFSETS: dict[str, Literal["i", "q"]] = {
 }
 
 
-class Stream(Section):
+class StreamSection(Section):
     """Stores an Arrow table in the IPC stream format, outside the value's CBOR."""
 
     def __init__(self, table: Any) -> None:
         self._table = table
 
     def buffers(self) -> Sequence[Buffer]:
-        _validate(self._table)  # run the reader's checks
-        stream = _written(self._table)
-        return [*stream, bytes(padding_needed(stream))]
+        _validate_table(self._table)  # Refuse now what a reader would refuse.
+        stream = _write_table(self._table)
+        padding_bytes = validate_stream(stream)
+        return [*stream, bytes(padding_bytes)]
+
+
+# --- Reading --------------------------------------------------------------------------------------
 
 
 def read_stream(section: Any) -> Any:
-    """Decode and validate an Arrow IPC section into a table, without copying it.
+    """Decode and validate an untrusted Arrow IPC stream, and return a table that shares its memory.
 
-    Each column must have a chunk. Otherwise Arrow, pandas or polars would build an array from the
-    type alone, and no stored bytes would limit its size.
+    Raises:
+        ValueError: The stream is malformed, or unsafe to use.
     """
-    if padding_needed([require_type(memoryview, section)]):
+    missing_padding_bytes = validate_stream([require_type(memoryview, section)])
+    if missing_padding_bytes > 0:
         raise ValueError("an Arrow stream has too many cells for its size")
-    table = pyarrow.ipc.open_stream(pyarrow.BufferReader(section), options=_READ).read_all()
-    if not all(column.num_chunks for column in table.columns):
-        raise ValueError("an Arrow stream has no batch")
-    _validate(table)  # or an offset may point anywhere in this process
+
+    reader = pyarrow.ipc.open_stream(pyarrow.BufferReader(section), options=_READ_OPTIONS)
+    table = reader.read_all()
     columns = table.columns
-    safe = [*map(_safe_column, columns)]
-    return table if _are_same(safe, columns) else table.from_arrays(safe, schema=table.schema)
+
+    # For a column without chunks, Arrow, pandas or polars would build an array from the type alone,
+    # and no stored bytes would limit its size.
+    if any(column.num_chunks == 0 for column in columns):
+        raise ValueError("an Arrow stream has no batch")
+
+    _validate_table(table)  # Otherwise an offset could point anywhere in this process.
+
+    sanitized_columns = [_sanitize_column(column) for column in columns]
+    if _are_same_objects(sanitized_columns, columns):
+        return table
+    return table.from_arrays(sanitized_columns, schema=table.schema)
 
 
-def _validate(table: Any) -> None:
+def _validate_table(table: Any) -> None:
     """Validate the table like ``validate(full=True)``, but faster for long ASCII columns.
 
     Arrow checks the UTF-8 of each string separately. Checking all bytes at once is several times
     quicker.
     """
-    table.validate()
+    table.validate()  # This checks only the sizes of the buffers.
     for column in table.columns:
-        is_long_text = _is_text(column.type) and len(column) >= LONG_ROWS * column.num_chunks
-        if not (is_long_text and all(map(_is_valid_ascii, column.chunks))):
-            column.validate(full=True)
+        has_long_chunks = len(column) >= MIN_ROWS_FOR_ASCII_CHECK * column.num_chunks
+        is_long_text = has_long_chunks and _is_text(column.type)
+        if is_long_text and all(_is_valid_ascii(chunk) for chunk in column.chunks):
+            continue
+        column.validate(full=True)
 
 
-def _is_text(kind: Any) -> bool:
-    return bool(types.is_string(kind) or types.is_large_string(kind))
+def _is_text(arrow_type: Any) -> bool:
+    return bool(types.is_string(arrow_type) or types.is_large_string(arrow_type))
 
 
-def _is_valid_ascii(text: Any) -> bool:
-    """Return True if a string array is valid and all ASCII; False if Arrow must check it.
+def _is_valid_ascii(strings: Any) -> bool:
+    """Return True if a quick check shows that an Arrow string array is valid and all ASCII.
 
-    The sizes of the buffers must have been validated already.
+    False only means that Arrow has to validate the array. The sizes of the array's buffers must
+    have been validated already.
     """
-    (present, offsets, data) = text.buffers()
-    rows = len(text)
-    if numpy is None or not data or len(data) > MAX_ASCII_BYTES * rows:
+    _, offsets_buffer, characters = strings.buffers()
+    row_count = len(strings)
+    if numpy is None or not characters or len(characters) > MAX_ASCII_BYTES_PER_ROW * row_count:
         return False
-    form = _OFFSETS[str(text.type)]
-    ends = numpy.frombuffer(offsets, form, rows + 1, text.offset * calcsize(form))
-    if ends[0] < 0 or ends[-1] > len(data) or (ends[1:] < ends[:-1]).any():
+
+    # String number i consists of the characters from offsets[i] to offsets[i + 1].
+    offset_format = _OFFSET_FORMATS_OF_STRINGS[str(strings.type)]
+    skipped_bytes = strings.offset * calcsize(offset_format)
+    offsets = numpy.frombuffer(offsets_buffer, offset_format, row_count + 1, offset=skipped_bytes)
+    is_out_of_bounds = offsets[0] < 0 or offsets[-1] > len(characters)
+    if is_out_of_bounds or (offsets[1:] < offsets[:-1]).any():
         return False
-    nulls = 0
-    if present is not None:
-        bits = pyarrow.Array.from_buffers(pyarrow.bool_(), rows, [None, present], 0, text.offset)
-        nulls = bits.false_count
-    return bool(nulls == text.null_count and numpy.frombuffer(data, "B").max() < 128)
+
+    if _count_nulls_in_bitmap(strings) != strings.null_count:
+        return False
+    return bool(numpy.frombuffer(characters, numpy.uint8).max() < 128)
 
 
-# --- beneath the nulls ----------------------------------------------------------------------------
+def _count_nulls_in_bitmap(array: Any) -> int:
+    """Count the nulls in an array's validity bitmap, instead of trusting its ``null_count``."""
+    bitmap = array.buffers()[0]
+    if bitmap is None:
+        return 0
+    is_valid = pyarrow.Array.from_buffers(
+        pyarrow.bool_(), len(array), [None, bitmap], null_count=0, offset=array.offset
+    )
+    return int(is_valid.false_count)
+
+
+# --- Invalid data under nulls ---------------------------------------------------------------------
 #
-# Arrow allows any bytes beneath a null, and its own functions leave some there, so they are no
-# reason to refuse a table. But it follows the indices beneath nulls to merge dictionaries, and
-# polars takes the text beneath them for UTF-8. So those are replaced if they are not valid.
+# A null cell still occupies bytes in its array. Arrow allows any bytes there, and its own functions
+# leave arbitrary ones, so they are no reason to refuse a table. But Arrow follows the indices under
+# nulls when it merges dictionaries, and polars assumes that the text under nulls is UTF-8. So such
+# data is replaced if it is invalid, which is called sanitizing here.
 
 
-def _safe_column(column: Any) -> Any:
-    kind = column.type
-    if not (kind.num_fields or types.is_dictionary(kind) or (_is_text(kind) and column.null_count)):
+def _sanitize_column(column: Any) -> Any:
+    """Replace invalid data under a column's nulls; return the same column if there is none."""
+    arrow_type = column.type
+    is_nested = arrow_type.num_fields > 0
+    is_text_with_nulls = _is_text(arrow_type) and column.null_count > 0
+    if not (is_nested or is_text_with_nulls or types.is_dictionary(arrow_type)):
         return column
+
     chunks = column.chunks
-    safe = [*map(_safe_array, chunks)]
-    return column if _are_same(safe, chunks) else pyarrow.chunked_array(safe, kind)
+    sanitized_chunks = [_sanitize_array(chunk) for chunk in chunks]
+    if _are_same_objects(sanitized_chunks, chunks):
+        return column
+    return pyarrow.chunked_array(sanitized_chunks, arrow_type)
 
 
-def _safe_array(array: Any) -> Any:
-    """Replace invalid text and dictionary indices beneath the array's nulls, at any depth.
+def _sanitize_array(array: Any) -> Any:
+    """Replace invalid text and dictionary indices under the array's nulls, at any depth.
 
-    Return the same object if nothing had to be replaced. The array must have no offset, which holds
-    for arrays from a stream.
+    Return the same object if nothing had to be replaced. The array must not be a slice, which holds
+    for arrays that were read from a stream.
     """
-    kind = array.type
-    if _is_text(kind):
-        return _blanked(array, "") if array.null_count and not _is_all_utf8(array) else array
-    if types.is_dictionary(kind):
-        components = array.indices, array.dictionary
-        safe = [_safe_indices(*components), _safe_array(components[1])]
-        rebuild = partial(pyarrow.DictionaryArray.from_arrays, ordered=kind.ordered, safe=False)
-        return array if _are_same(safe, components) else rebuild(*safe)
-    if not kind.num_fields:
-        return array
-    is_struct = types.is_struct(kind)
-    children = [*map(array.field, range(kind.num_fields))] if is_struct else [array.values]
-    if _are_same(safe := [*map(_safe_array, children)], children):
-        return array
-    own = array.buffers()[: kind.num_buffers]
-    return pyarrow.Array.from_buffers(kind, len(array), own, children=safe)
+    if _is_text(array.type):
+        return _sanitize_text(array)
+    if types.is_dictionary(array.type):
+        return _sanitize_dictionary_array(array)
+    if array.type.num_fields > 0:
+        return _sanitize_nested_array(array)
+    return array
 
 
-def _safe_indices(indices: Any, dictionary: Any) -> Any:
-    """Return the dictionary indices, zeroing those beneath nulls if any is out of range.
+def _sanitize_text(strings: Any) -> Any:
+    """Empty the text under a string array's nulls if any of that text is not valid UTF-8."""
+    if strings.null_count == 0:
+        return strings
 
-    -1 is kept, which saves a copy: Arrow tolerates it, because pandas's categoricals use it.
-    """
-    if not indices.null_count:
-        return indices
-    least, most = pyarrow.compute.min_max(_without_nulls(indices)).as_py().values()
-    return indices if least >= -1 and most < len(dictionary) else _blanked(indices, 0)
+    all_strings = _expose_data_under_nulls(strings)
+    if len(all_strings) >= MIN_ROWS_FOR_ASCII_CHECK and _is_valid_ascii(all_strings):
+        return strings
 
-
-def _is_all_utf8(text: Any) -> bool:
-    bare = _without_nulls(text)
     try:
-        if len(bare) < LONG_ROWS or not _is_valid_ascii(bare):
-            bare.validate(full=True)
+        all_strings.validate(full=True)
     except pyarrow.ArrowInvalid:
-        return False
-    return True
+        return _overwrite_data_under_nulls(strings, "")
+    return strings
 
 
-def _without_nulls(flat: Any) -> Any:
-    return pyarrow.Array.from_buffers(flat.type, len(flat), [None, *flat.buffers()[1:]], 0)
+def _sanitize_dictionary_array(array: Any) -> Any:
+    """Replace invalid data under the nulls of a dictionary array's indices and of its values."""
+    indices = array.indices
+    dictionary = array.dictionary
+    sanitized_indices = _sanitize_indices(indices, dictionary_length=len(dictionary))
+    sanitized_dictionary = _sanitize_array(dictionary)
+    if sanitized_indices is indices and sanitized_dictionary is dictionary:
+        return array
+
+    return pyarrow.DictionaryArray.from_arrays(
+        sanitized_indices, sanitized_dictionary, ordered=array.type.ordered, safe=False
+    )
 
 
-def _blanked(flat: Any, blank: str | int) -> Any:
-    cells = flat.fill_null(blank).buffers()[1:]
-    return pyarrow.Array.from_buffers(flat.type, len(flat), [flat.buffers()[0], *cells])
+def _sanitize_indices(indices: Any, dictionary_length: int) -> Any:
+    """Set the dictionary indices under nulls to zero if any of them is out of range."""
+    if indices.null_count == 0:
+        return indices
+
+    extremes = pyarrow.compute.min_max(_expose_data_under_nulls(indices)).as_py()
+    # Arrow tolerates -1, because pandas's categoricals use it. Keeping it saves a copy.
+    if extremes["min"] >= -1 and extremes["max"] < dictionary_length:
+        return indices
+    return _overwrite_data_under_nulls(indices, 0)
 
 
-def _are_same(arrays: Iterable[Any], others: Iterable[Any]) -> bool:
-    return all(map(operator.is_, arrays, others))
+def _sanitize_nested_array(array: Any) -> Any:
+    """Replace invalid data under the nulls in the fields of a struct or the items of a list."""
+    arrow_type = array.type
+    if types.is_struct(arrow_type):
+        children = [array.field(position) for position in range(arrow_type.num_fields)]
+    else:
+        children = [array.values]
+
+    sanitized_children = [_sanitize_array(child) for child in children]
+    if _are_same_objects(sanitized_children, children):
+        return array
+
+    # ``buffers()`` lists the array's own buffers first, and then those of its children.
+    parent_buffers = array.buffers()[: arrow_type.num_buffers]
+    return pyarrow.Array.from_buffers(
+        arrow_type, len(array), parent_buffers, children=sanitized_children
+    )
 
 
-# --- writing --------------------------------------------------------------------------------------
+def _expose_data_under_nulls(array: Any) -> Any:
+    """Return a view of a flat array without its validity bitmap, so that no cell is null."""
+    data_buffers = array.buffers()[1:]
+    return pyarrow.Array.from_buffers(array.type, len(array), [None, *data_buffers], null_count=0)
 
 
-class _Sink:
+def _overwrite_data_under_nulls(array: Any, filler: str | int) -> Any:
+    """Return a copy of a flat array that has the same nulls, but ``filler`` stored under them."""
+    validity_bitmap = array.buffers()[0]
+    data_buffers = array.fill_null(filler).buffers()[1:]
+    return pyarrow.Array.from_buffers(array.type, len(array), [validity_bitmap, *data_buffers])
+
+
+def _are_same_objects(arrays: Iterable[Any], others: Iterable[Any]) -> bool:
+    return all(array is other for array, other in zip(arrays, others, strict=True))
+
+
+# --- Writing --------------------------------------------------------------------------------------
+
+
+class _BufferCollector:
     """A file-like object that collects the buffers which Arrow writes, without copying them."""
 
     closed = False
@@ -190,227 +270,369 @@ class _Sink:
         self.buffers: list[Buffer] = []
 
     def write(self, data: Any) -> None:
-        self.buffers.append(_view(data))
+        self.buffers.append(_as_byte_view(data))
 
 
-def _written(table: Any) -> list[Buffer]:
-    batches = table.to_batches() if table.num_rows else [_as_batch(table)]
-    batches = [*map(_rebased, batches)]
-    kinds = [*_in_dictionaries(table.schema.types)]
-    if len(batches) == 1 or not any(map(types.is_floating, kinds)):
-        return _stream(table.schema, batches)
-    # A writer leaves out a dictionary that equals the one before it, and to Arrow -0.0 equals 0.0.
-    # So the batches get another writer wherever the bytes of their dictionaries change.
-    runs = groupby(batches, lambda batch: digest(_stream(table.schema, [batch.slice(0, 0)])))
-    streams = [_stream(table.schema, run) for _, run in runs]
-    *head, end = _stream(table.schema, [])
-    return [*head, *(buffer for stream in streams for buffer in stream[len(head) : -1]), end]
+def _write_table(table: Any) -> list[Buffer]:
+    """Return the buffers of an IPC stream that holds the table, mostly without copying its data."""
+    if table.num_rows > 0:
+        batches = table.to_batches()
+    else:  # Readers require a batch, but ``to_batches()`` may return none.
+        batches = [_table_to_batch(table)]
+    batches = [_rebase_offsets(batch) for batch in batches]
+
+    # Listing these types also refuses dictionaries that the format cannot express.
+    dictionary_types = list(_types_inside_dictionaries(table.schema.types))
+    has_float_dictionary = any(types.is_floating(arrow_type) for arrow_type in dictionary_types)
+    if has_float_dictionary and len(batches) != 1:
+        return _write_batches_with_exact_dictionaries(table.schema, batches)
+    return _write_batches(table.schema, batches)
 
 
-def _rebased(batch: Any) -> Any:
-    """Return the batch with offsets that start at 0, which those of a polars slice do not.
+def _write_batches(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
+    collector = _BufferCollector()
+    with pyarrow.ipc.new_stream(collector, schema, options=_WRITE_OPTIONS) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+    return collector.buffers
 
-    The writer of pyarrow 18 would drop the items before the first offset, but keep the offsets.
+
+def _write_batches_with_exact_dictionaries(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
+    """Write an IPC stream in which each batch keeps the exact bytes of its dictionaries.
+
+    Arrow's writer omits a dictionary that equals the previous one, and it considers -0.0 equal to
+    0.0. So we start a new writer wherever the bytes change, and join the writers' output.
     """
-    if not any(map(_starts_late, batch.columns)):
+
+    def hash_dictionaries(batch: Any) -> bytes:
+        only_dictionaries = batch.slice(0, 0)
+        return digest(_write_batches(schema, [only_dictionaries]))
+
+    # Every stream starts with the schema and ends with a marker, which the result needs only once.
+    *schema_buffers, end_marker = _write_batches(schema, [])
+
+    buffers = list(schema_buffers)
+    for _, similar_batches in groupby(batches, key=hash_dictionaries):
+        stream = _write_batches(schema, similar_batches)
+        buffers += stream[len(schema_buffers) : -1]
+    buffers.append(end_marker)
+    return buffers
+
+
+def _rebase_offsets(batch: Any) -> Any:
+    """Return an equal batch in which the offsets of all strings and lists start at 0.
+
+    Those of a slice from polars start later. The writer of pyarrow 18 would corrupt such a batch:
+    it drops the items before the first offset, but does not adjust the offsets.
+    """
+    if not any(_has_nonzero_first_offset(column) for column in batch.columns):
         return batch
-    columns = [
-        pyarrow.concat_arrays([column]) if _starts_late(column) else column
-        for column in batch.columns
-    ]
-    if any(map(_starts_late, columns)):
+
+    columns = []
+    for column in batch.columns:
+        if _has_nonzero_first_offset(column):
+            column = pyarrow.concat_arrays([column])  # This makes a compact copy.
+        columns.append(column)
+
+    # The copy still shares its dictionary with the original.
+    if any(_has_nonzero_first_offset(column) for column in columns):
         raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
     return pyarrow.RecordBatch.from_arrays(columns, schema=batch.schema)
 
 
-def _starts_late(array: Any) -> bool:
-    kind = array.type
-    if types.is_dictionary(kind):
-        return _starts_late(array.dictionary)
-    if types.is_struct(kind) or types.is_union(kind):
-        return any(_starts_late(array.field(at)) for at in range(kind.num_fields))
-    is_short_list = types.is_list(kind) or types.is_map(kind)
-    form = "i" if is_short_list else "q" if types.is_large_list(kind) else _OFFSETS.get(str(kind))
-    if form and any(_view(array.buffers()[1])[: calcsize(form)]):
-        return True
-    return hasattr(array, "values") and _starts_late(array.values)
+def _has_nonzero_first_offset(array: Any) -> bool:
+    """Return whether the offsets of this array, or of any array nested in it, start above 0."""
+    arrow_type = array.type
+    if types.is_dictionary(arrow_type):
+        return _has_nonzero_first_offset(array.dictionary)
+
+    if types.is_struct(arrow_type) or types.is_union(arrow_type):
+        fields = (array.field(position) for position in range(arrow_type.num_fields))
+        return any(_has_nonzero_first_offset(field) for field in fields)
+
+    offset_format = _offset_format(arrow_type)
+    if offset_format is not None:
+        offsets = _as_byte_view(array.buffers()[1])
+        first_offset = offsets[: calcsize(offset_format)]
+        if any(first_offset):  # One of its bytes is not zero.
+            return True
+
+    # The items of a list may have offsets of their own.
+    return hasattr(array, "values") and _has_nonzero_first_offset(array.values)
 
 
-def _stream(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
-    sink = _Sink()
-    with pyarrow.ipc.new_stream(sink, schema, options=_WRITE) as writer:
-        for batch in batches:
-            writer.write_batch(batch)
-    return sink.buffers
+def _offset_format(arrow_type: Any) -> _OffsetFormat | None:
+    """Return the `struct` code of this type's offsets, or None if it has no offsets."""
+    if types.is_list(arrow_type) or types.is_map(arrow_type):
+        return "i"
+    if types.is_large_list(arrow_type):
+        return "q"
+    return _OFFSET_FORMATS_OF_STRINGS.get(str(arrow_type))
 
 
-def _in_dictionaries(kinds: Iterable[Any], is_within: bool = False) -> Iterator[Any]:
-    """Yield all types that occur within the values of dictionary types.
+def _types_inside_dictionaries(
+    arrow_types: Iterable[Any], *, in_dictionary: bool = False
+) -> Iterator[Any]:
+    """Search Arrow types recursively, and yield each type that occurs in a dictionary's values.
+
+    For example, ``dictionary<values=list<float>>`` yields ``list<float>`` and ``float``.
 
     Raises:
         TypeError: A dictionary's values are directly another dictionary, which IPC cannot express.
     """
-    for kind in kinds:
-        if is_within:
-            yield kind
-        if isinstance(kind, pyarrow.BaseExtensionType):
-            yield from _in_dictionaries([kind.storage_type], is_within)
-        elif not types.is_dictionary(kind):
-            inner = [kind.field(at).type for at in range(kind.num_fields)]
-            yield from _in_dictionaries(inner, is_within)
-        elif types.is_dictionary(kind.value_type):
-            raise TypeError("nested dictionaries are not supported; call dictionary_decode()")
+    for arrow_type in arrow_types:
+        if in_dictionary:
+            yield arrow_type
+
+        if types.is_dictionary(arrow_type):
+            if types.is_dictionary(arrow_type.value_type):
+                raise TypeError("nested dictionaries are not supported; call dictionary_decode()")
+            yield from _types_inside_dictionaries([arrow_type.value_type], in_dictionary=True)
         else:
-            yield from _in_dictionaries([kind.value_type], is_within=True)
+            children = _child_types(arrow_type)
+            yield from _types_inside_dictionaries(children, in_dictionary=in_dictionary)
 
 
-def _view(buffer: Any) -> memoryview:
+def _child_types(arrow_type: Any) -> list[Any]:
+    if isinstance(arrow_type, pyarrow.BaseExtensionType):
+        return [arrow_type.storage_type]
+    return [arrow_type.field(position).type for position in range(arrow_type.num_fields)]
+
+
+def _as_byte_view(buffer: Any) -> memoryview:
+    """Return a view of an Arrow buffer's bytes, which is empty if the buffer is None."""
     return memoryview(buffer or b"").cast("B")
 
 
-def _as_batch(table: Any) -> Any:
+def _table_to_batch(table: Any) -> Any:
     """Convert a table with one batch, or no rows, to a record batch, keeping its dictionaries."""
-    if table.num_rows:
+    if table.num_rows > 0:
         (batch,) = table.to_batches()
         return batch
-    if not all(column.num_chunks for column in table.columns):  # only in the writer
-        padding_needed(_stream(table.schema, []))  # checks the types: `nulls` crashes on a union
-    arrays = [
-        column.chunk(0) if column.num_chunks else pyarrow.nulls(0, column.type)
-        for column in table.columns
-    ]
-    return pyarrow.RecordBatch.from_arrays(arrays, schema=table.schema)
+
+    if any(column.num_chunks == 0 for column in table.columns):
+        # Refuse unsupported types first, because `pyarrow.nulls` crashes on a union.
+        validate_stream(_write_batches(table.schema, []))
+
+    empty_arrays = []
+    for column in table.columns:
+        if column.num_chunks > 0:
+            empty_arrays.append(column.chunk(0))  # It may have a dictionary.
+        else:
+            empty_arrays.append(pyarrow.nulls(0, column.type))
+    return pyarrow.RecordBatch.from_arrays(empty_arrays, schema=table.schema)
 
 
-def _as_table(column: Any) -> Any:
+def _column_to_table(column: Any) -> Any:
     return pyarrow.Table.from_arrays([column], schema=pyarrow.schema([("values", column.type)]))
 
 
-# --- content --------------------------------------------------------------------------------------
+# --- Hashing --------------------------------------------------------------------------------------
 
 
 def _table_key(table: Any) -> list[Any]:
-    return [table.schema.serialize().to_pybytes(), table.num_rows, *map(_column_key, table.columns)]
+    """Return the values that identify a table in a cache key."""
+    schema = table.schema.serialize().to_pybytes()
+    column_hashes = [_hash_column_cached(column) for column in table.columns]
+    return [schema, table.num_rows, *column_hashes]
 
 
-def _column_key(column: Any) -> bytes:
-    compute = partial(column_digest, column)
+def _hash_column_cached(column: Any) -> bytes:
+    """Hash a column's cells, reusing the result if the same bytes were hashed before."""
     try:
-        return remembered(partial(memory, column), compute, column.get_total_buffer_size())
-    except TypeError:  # some dictionaries cannot be written
-        return compute()
+        return remembered(
+            partial(raw_column_bytes, column),
+            partial(hash_column, column),
+            column.get_total_buffer_size(),
+        )
+    except TypeError:  # `raw_column_bytes` does not support every dictionary.
+        return hash_column(column)
 
 
-def column_digest(column: Any) -> bytes:
+def hash_column(column: Any) -> bytes:
     """Hash the cells of a chunked array, without its type."""
-    return digest([repr(_content(column.type, column.chunks)).encode()])
+    hashes = _hash_chunks(column.type, column.chunks)
+    return digest([repr(hashes).encode()])
 
 
-def memory(column: Any) -> list[Buffer]:
+def raw_column_bytes(column: Any) -> list[Buffer]:
     """Return a column's buffers, whose quick checksum tells whether it was hashed before.
 
     Raise TypeError for a dictionary column that Arrow's IPC format cannot express.
     """
-    return [b"arrow", *_written(_as_table(column))]
+    return [b"arrow", *_write_table(_column_to_table(column))]
 
 
-def _content(kind: Any, chunks: Sequence[Any]) -> object:
-    """Return hashes of a column's cells that ignore slicing, chunking and bytes beneath nulls."""
-    if types.is_dictionary(kind):
-        indices = _content(kind.index_type, [chunk.indices for chunk in chunks])
-        runs = groupby(chunks, lambda chunk: _content(kind.value_type, [chunk.dictionary]))
-        return [indices, [(dictionary, sum(map(len, run))) for dictionary, run in runs]]
-    # Here equal columns may get different hashes, but different columns never the same.
-    if not _has_cells(kind):
-        return digest(_written(_as_table(pyarrow.chunked_array(chunks, kind))))
-    chunks = [chunk for chunk in chunks if len(chunk)]
-    present = [chunk.drop_null() if chunk.null_count else chunk for chunk in chunks]
-    return [_numbers(chunk.is_valid() for chunk in chunks), _cells(kind, [*filter(len, present)])]
+def _hash_chunks(arrow_type: Any, chunks: Sequence[Any]) -> object:
+    """Return a hash, or nested lists of hashes, of the cells in a column's chunks.
 
-
-def _has_cells(kind: Any) -> bool:
-    is_fixed = types.is_primitive(kind) or types.is_decimal(kind)
-    return is_fixed or types.is_struct(kind) or _is_list(kind) or str(kind) in _OFFSETS
-
-
-def _is_list(kind: Any) -> bool:
-    return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
-
-
-def _cells(kind: Any, chunks: Sequence[Any]) -> object:
-    if types.is_struct(kind):
-        fields = enumerate(kind)
-        return [_content(field.type, [chunk.field(at) for chunk in chunks]) for at, field in fields]
-    if _is_list(kind):
-        items = _content(kind.value_type, [chunk.flatten() for chunk in chunks])
-        return [_numbers(chunk.value_lengths() for chunk in chunks), items]
-    if str(kind) in _OFFSETS:
-        lengths = (pyarrow.compute.binary_length(chunk) for chunk in chunks)
-        return [_numbers(lengths), digest(map(_characters, chunks))]
-    return _numbers(chunks)
-
-
-def _numbers(chunks: Iterable[Any]) -> bytes:
-    whole = (
-        chunk.cast(pyarrow.uint8()) if types.is_boolean(chunk.type) else chunk for chunk in chunks
-    )
-    return digest(_window(chunk, chunk.type.bit_width // 8, len(chunk)) for chunk in whole)
-
-
-def _characters(chunk: Any) -> memoryview:
-    form = _OFFSETS[str(chunk.type)]
-    offsets = _window(chunk, calcsize(form), len(chunk) + 1).cast(form)
-    return _view(chunk.buffers()[2])[offsets[0] : offsets[-1]]
-
-
-def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
-    return _view(chunk.buffers()[1])[chunk.offset * item_bytes :][: count * item_bytes]
-
-
-# --- shapes ---------------------------------------------------------------------------------------
-
-
-def _column_components(column: Any) -> list[Any]:
-    """Return what to store for an Arrow column: its data, and its name in its table, if any.
-
-    The name is kept because `to_pandas` uses it.
+    For the common types, the result does not depend on how the column is sliced or split into
+    chunks, nor on the bytes under its nulls.
     """
-    return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
+    if types.is_dictionary(arrow_type):
+        return _hash_dictionary_chunks(arrow_type, chunks)
+
+    if not _can_hash_values(arrow_type):
+        # Hash the serialized column instead. Equal columns may then get different hashes, which
+        # only costs a cache miss.
+        column = pyarrow.chunked_array(chunks, arrow_type)
+        return digest(_write_table(_column_to_table(column)))
+
+    # Hash the positions of the nulls, and separately the values of the other cells.
+    chunks = [chunk for chunk in chunks if len(chunk) > 0]
+    nulls_hash = _hash_fixed_width(chunk.is_valid() for chunk in chunks)
+
+    value_chunks = [chunk.drop_null() if chunk.null_count else chunk for chunk in chunks]
+    value_chunks = [chunk for chunk in value_chunks if len(chunk) > 0]
+    return [nulls_hash, _hash_values(arrow_type, value_chunks)]
 
 
-def _named_column_key(column: Any) -> list[Any]:
-    return [column._name, *_table_key(_as_table(column))]
+def _hash_dictionary_chunks(arrow_type: Any, chunks: Sequence[Any]) -> object:
+    """Hash a dictionary-encoded column: its indices, and which dictionary applies to which rows."""
+
+    def hash_dictionary(chunk: Any) -> object:
+        return _hash_chunks(arrow_type.value_type, [chunk.dictionary])
+
+    indices_hash = _hash_chunks(arrow_type.index_type, [chunk.indices for chunk in chunks])
+
+    # Merge neighbours with equal dictionaries, so that splitting a chunk does not change the hash.
+    dictionary_runs = []
+    for dictionary_hash, run in groupby(chunks, key=hash_dictionary):
+        row_count = sum(len(chunk) for chunk in run)
+        dictionary_runs.append((dictionary_hash, row_count))
+    return [indices_hash, dictionary_runs]
 
 
-def _of_column(kind: type, section: Any, name: Any = None) -> Any:
+def _can_hash_values(arrow_type: Any) -> bool:
+    """Return whether `_hash_values` supports this type."""
+    return bool(
+        types.is_primitive(arrow_type)
+        or types.is_decimal(arrow_type)
+        or types.is_struct(arrow_type)
+        or _is_list(arrow_type)
+        or _is_text_or_binary(arrow_type)
+    )
+
+
+def _is_list(arrow_type: Any) -> bool:
+    return bool(
+        types.is_list(arrow_type)
+        or types.is_large_list(arrow_type)
+        or types.is_fixed_size_list(arrow_type)
+    )
+
+
+def _is_text_or_binary(arrow_type: Any) -> bool:
+    return str(arrow_type) in _OFFSET_FORMATS_OF_STRINGS
+
+
+def _hash_values(arrow_type: Any, chunks: Sequence[Any]) -> object:
+    """Return a hash, or nested lists of hashes, of the values in chunks that have no nulls."""
+    if types.is_struct(arrow_type):
+        field_hashes = []
+        for position, field in enumerate(arrow_type):
+            field_chunks = [chunk.field(position) for chunk in chunks]
+            field_hashes.append(_hash_chunks(field.type, field_chunks))
+        return field_hashes
+
+    # Lists and strings are hashed as their lengths and their concatenated contents.
+    if _is_list(arrow_type):
+        lengths_hash = _hash_fixed_width(chunk.value_lengths() for chunk in chunks)
+        items_hash = _hash_chunks(arrow_type.value_type, [chunk.flatten() for chunk in chunks])
+        return [lengths_hash, items_hash]
+
+    if _is_text_or_binary(arrow_type):
+        lengths_hash = _hash_fixed_width(pyarrow.compute.binary_length(chunk) for chunk in chunks)
+        characters_hash = digest(_string_bytes(chunk) for chunk in chunks)
+        return [lengths_hash, characters_hash]
+
+    return _hash_fixed_width(chunks)
+
+
+def _hash_fixed_width(chunks: Iterable[Any]) -> bytes:
+    """Hash chunks of numbers, booleans or other values of a fixed width, as if they were joined."""
+    return digest(_fixed_width_bytes(chunk) for chunk in chunks)
+
+
+def _fixed_width_bytes(array: Any) -> memoryview:
+    """Return the bytes of an array of numbers, booleans or other values of a fixed width."""
+    if types.is_boolean(array.type):
+        # Booleans are packed as bits, so a slice may start in the middle of a byte.
+        array = array.cast(pyarrow.uint8())
+    return _slice_main_buffer(array, item_bytes=array.type.bit_width // 8, item_count=len(array))
+
+
+def _string_bytes(strings: Any) -> memoryview:
+    """Return the concatenated bytes of all the strings in an array, without copying them."""
+    offset_format = _OFFSET_FORMATS_OF_STRINGS[str(strings.type)]
+    offsets = _slice_main_buffer(
+        strings, item_bytes=calcsize(offset_format), item_count=len(strings) + 1
+    ).cast(offset_format)
+    characters = _as_byte_view(strings.buffers()[2])
+    return characters[offsets[0] : offsets[-1]]
+
+
+def _slice_main_buffer(array: Any, *, item_bytes: int, item_count: int) -> memoryview:
+    """Return the part of an array's values or offsets that it uses: a slice shares the rest."""
+    start = array.offset * item_bytes
+    end = start + item_count * item_bytes
+    return _as_byte_view(array.buffers()[1])[start:end]
+
+
+# --- Columns and arrays ---------------------------------------------------------------------------
+
+
+def _encode_column(column: Any) -> list[Any]:
+    """Return what to store for an Arrow column or array: its data, and its name if it has one.
+
+    A column has a name if it was taken from a table. The name is kept because `to_pandas` uses it.
+    """
+    components: list[Any] = [StreamSection(_column_to_table(column))]
+    if column._name is not None:
+        components.append(column._name)
+    return components
+
+
+def _column_key(column: Any) -> list[Any]:
+    return [column._name, *_table_key(_column_to_table(column))]
+
+
+def _decode_column(cls: type, section: Any, name: Any = None) -> Any:
+    """Rebuild a `ChunkedArray` from a stored table that has it as its only column."""
     table = read_stream(section)
     (column,) = table.columns
     if name is None:
+        # Make a new object, which does not carry the name of the table's column.
         return pyarrow.chunked_array(column.chunks, column.type)
     return table.rename_columns([require_type(str, name)]).column(0)
 
 
-def _of_array(kind: type, section: Any, name: Any = None) -> Any:
-    (array,) = _of_column(kind, section).chunks
+def _decode_array(cls: type, section: Any, name: Any = None) -> Any:
+    """Rebuild an `Array` from a stored table that has a single column with a single chunk."""
+    (array,) = _decode_column(cls, section).chunks
     if name is not None:
-        array = pyarrow.RecordBatch.from_arrays([array], [require_type(str, name)]).column(0)
-    return require_type(kind, array)
+        # An array gets a name only by being taken from a batch.
+        batch = pyarrow.RecordBatch.from_arrays([array], [require_type(str, name)])
+        array = batch.column(0)
+    return require_type(cls, array)
 
 
-_ARRAYS = [
-    kind
-    for kind in vars(pyarrow.lib).values()
-    if isinstance(kind, type) and issubclass(kind, pyarrow.Array)
+_ARRAY_CLASSES = [
+    cls
+    for cls in vars(pyarrow.lib).values()
+    if isinstance(cls, type) and issubclass(cls, pyarrow.Array)
 ]
 SHAPES: Final[dict[type, Shape]] = {
     pyarrow.Table: Shape(
-        lambda table: [Stream(table)], lambda kind, section: read_stream(section), _table_key
+        lambda table: [StreamSection(table)],
+        lambda cls, section: read_stream(section),
+        key=_table_key,
     ),
     pyarrow.RecordBatch: Shape(
-        lambda batch: [Stream(pyarrow.Table.from_batches([batch]))],
-        lambda kind, section: _as_batch(read_stream(section)),
-        lambda batch: _table_key(pyarrow.Table.from_batches([batch])),
+        lambda batch: [StreamSection(pyarrow.Table.from_batches([batch]))],
+        lambda cls, section: _table_to_batch(read_stream(section)),
+        key=lambda batch: _table_key(pyarrow.Table.from_batches([batch])),
     ),
-    pyarrow.ChunkedArray: Shape(_column_components, _of_column, _named_column_key),
-    **dict.fromkeys(_ARRAYS, Shape(_column_components, _of_array, _named_column_key)),
+    pyarrow.ChunkedArray: Shape(_encode_column, _decode_column, key=_column_key),
+    **dict.fromkeys(_ARRAY_CLASSES, Shape(_encode_column, _decode_array, key=_column_key)),
 }

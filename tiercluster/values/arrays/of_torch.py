@@ -1,12 +1,13 @@
-"""PyTorch's dense tensors, as an array of bytes: numpy lacks dtypes such as bfloat16."""
+"""Serialization of PyTorch's dense tensors.
+
+The elements are stored as an array of bytes, because numpy lacks dtypes such as bfloat16.
+"""
 
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from functools import partial
-from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy
 import torch
@@ -18,9 +19,11 @@ from tiercluster.values.shapes import Shape, checked_shape
 from .of_numpy import array_key
 
 MAX_DIMENSIONS: Final = 64
-_DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype}
-_PLAIN = frozenset(
-    _DTYPES.get(f"torch.{name}")
+_DTYPES_BY_NAME = {
+    str(dtype): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype
+}
+_SUPPORTED_DTYPES = frozenset(
+    _DTYPES_BY_NAME.get(f"torch.{name}")
     for name in (
         *("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
         *("bfloat16", "float16", "float32", "float64", "complex64", "complex128"),
@@ -29,18 +32,58 @@ _PLAIN = frozenset(
 )
 
 
-def _state(tensor: Any) -> list[Any]:
-    _check_plain(tensor)
-    bare = _toggled(tensor.detach(), tensor.is_conj(), tensor.is_neg())
-    order = _order(bare)
-    dense = bare.cpu() if bare.is_contiguous() else bare.permute(order).cpu().contiguous()
-    # Not ``numpy()``, after which the caller's tensor could never be resized.
-    data = numpy.from_dlpack(dense.as_strided([dense.numel()], [1]).view(torch.uint8))
-    flags = tensor.is_conj(), tensor.is_neg(), tensor.requires_grad
-    return [tensor.dtype, dense.shape, order, data, *flags, tensor.grad]
+class _TensorState(NamedTuple):
+    """The components of a tensor, in the order in which they are stored.
+
+    Attributes:
+        dtype: The type of the elements.
+        shape: The sizes of the dimensions, listed in ``dimension_order``.
+        dimension_order: The dimensions from outermost to innermost in memory.
+        data: The elements, as a flat numpy array of bytes.
+        is_conj: Whether the tensor is a lazily conjugated view of ``data``.
+        is_neg: Whether the tensor is a lazily negated view of ``data``.
+        requires_grad: The tensor's attribute of that name.
+        grad: The tensor's gradient, or None.
+    """
+
+    dtype: Any
+    shape: Any
+    dimension_order: list[int]
+    data: Any
+    is_conj: bool
+    is_neg: bool
+    requires_grad: bool
+    grad: Any
 
 
-def _check_no_graph(tensor: Any) -> None:
+def _read_state(tensor: Any) -> _TensorState:
+    """Take a tensor apart, copying its elements only if they are on a GPU or have gaps."""
+    _check_no_autograd_graph(tensor)
+    _check_is_supported(tensor)
+
+    # Undo any lazy conjugation or negation, to see the elements as they are in memory.
+    raw = _toggle_lazy_flags(tensor.detach(), conjugate=tensor.is_conj(), negate=tensor.is_neg())
+    dimension_order = _dimensions_in_memory_order(raw)
+    if raw.is_contiguous():
+        contiguous = raw.cpu()
+    else:
+        contiguous = raw.permute(dimension_order).cpu().contiguous()
+
+    flat = contiguous.as_strided(size=[contiguous.numel()], stride=[1])
+    return _TensorState(
+        dtype=tensor.dtype,
+        shape=contiguous.shape,
+        dimension_order=dimension_order,
+        # Avoid ``Tensor.numpy()``, after which the caller's tensor could never be resized.
+        data=numpy.from_dlpack(flat.view(torch.uint8)),
+        is_conj=tensor.is_conj(),
+        is_neg=tensor.is_neg(),
+        requires_grad=tensor.requires_grad,
+        grad=tensor.grad,
+    )
+
+
+def _check_no_autograd_graph(tensor: Any) -> None:
     if tensor.grad_fn is not None or tensor._backward_hooks or tensor._post_accumulate_grad_hooks:
         raise WouldBeLost(
             "the tensor has an autograd graph or hooks, and gradients cannot flow through a "
@@ -48,121 +91,184 @@ def _check_no_graph(tensor: Any) -> None:
         )
 
 
-def _check_plain(tensor: Any) -> None:
-    _check_no_graph(tensor)
+def _check_is_supported(tensor: Any) -> None:
+    """Raise TypeError unless this is an ordinary dense tensor, which its bytes fully describe."""
     if tensor.is_nested or tensor.layout is not torch.strided:
         raise TypeError("the tensor is sparse or nested; use to_dense() or unbind()")
     if tensor.is_meta:
         raise TypeError("a tensor on the meta device has no data; use its shape")
-    if tensor.dtype not in _PLAIN:
+    if tensor.dtype not in _SUPPORTED_DTYPES:
         raise TypeError(f"{tensor.dtype} is not supported; use to() or dequantize()")
     if any(getattr(tensor, "names", ())):
         raise TypeError("the names of the tensor's dimensions would be lost; use rename(None)")
 
 
-def _toggled(tensor: Any, is_conj: bool, is_neg: bool) -> Any:
-    """Return a view with the tensor's lazy conjugate and negative bits flipped as requested."""
-    tensor = tensor.conj() if is_conj else tensor
-    return torch._neg_view(tensor) if is_neg else tensor
-
-
-def _order(tensor: Any) -> list[int]:
-    """Return the dimensions in memory order, as for ``channels_last``; 0, 1, ... if not dense."""
-    if tensor.is_contiguous():
-        return list(range(tensor.ndim))
-    order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
-    return order if tensor.permute(order).is_contiguous() else sorted(order)
-
-
-def _key(tensor: Any) -> list[Any]:
-    """Return the tensor's components for a cache key.
-
-    Most are primitive values, which are quickest to hash: a model has hundreds of tensors.
-    """
-    dtype, shape, order, data, *rest = _state(tensor)
-    layout = f"{dtype} {tensor.device} {_integers(shape)} {order}"
-    added = vars(tensor).copy()
-    added.pop("_dynamo_static_input_type", None)  # `torch.compile` marks weights at their first use
-    return [layout, *array_key(data), *rest, *chain.from_iterable(added.items())]
-
-
-def _check_device(tensor: Any) -> None:
+def _check_is_on_cpu(tensor: Any) -> None:
     if tensor.device.type != "cpu":
         raise WouldBeLost(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
 
 
-def _pickled(tensor: Any) -> Any:
+def _toggle_lazy_flags(tensor: Any, *, conjugate: bool, negate: bool) -> Any:
+    """Return a view of the tensor with its lazy conjugate and negative flags flipped as asked."""
+    if conjugate:
+        tensor = tensor.conj()
+    if negate:
+        tensor = torch._neg_view(tensor)
+    return tensor
+
+
+def _dimensions_in_memory_order(tensor: Any) -> list[int]:
+    """Return the tensor's dimensions from outermost to innermost in memory.
+
+    For example, that is ``[0, 2, 3, 1]`` for images in the ``channels_last`` format.
+    """
+    default_order = list(range(tensor.ndim))
+    if tensor.is_contiguous():
+        return default_order
+
+    order_by_stride = sorted(default_order, key=tensor.stride, reverse=True)
+    if tensor.permute(order_by_stride).is_contiguous():
+        return order_by_stride
+
+    # The elements have gaps or overlap, so they will be copied in the default order.
+    return default_order
+
+
+def _tensor_key(tensor: Any) -> list[Any]:
+    """Return the values that identify a tensor in a cache key.
+
+    The list is flat and mostly holds strings and numbers, which are the quickest to hash. That
+    matters because a model has hundreds of tensors.
+    """
+    state = _read_state(tensor)
+    sizes = _validate_dimensions(state.shape)
+    layout = f"{state.dtype} {tensor.device} {sizes} {state.dimension_order}"
+
+    key = [layout, *array_key(state.data)]
+    key += [state.is_conj, state.is_neg, state.requires_grad, state.grad]
+    for name, value in vars(tensor).copy().items():
+        # `torch.compile` sets this on weights when it first uses them, which is not a real change.
+        if name != "_dynamo_static_input_type":
+            key += [name, value]
+    return key
+
+
+def _reduce_for_pickle(tensor: Any) -> Any:
     """Return a pickle reduction for a tensor, or NotImplemented to use PyTorch's own.
 
     PyTorch's pickle drops the graph and the gradient, and its data cannot be memory-mapped.
     """
-    _check_no_graph(tensor)
-    _check_device(tensor)
-    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
-        with suppress(TypeError):  # it is sparse, quantized or the like
-            return _unpickled, (type(tensor), _state(tensor), vars(tensor))
-    return NotImplemented
+    _check_no_autograd_graph(tensor)
+    _check_is_on_cpu(tensor)
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):  # We cannot rebuild a subclass.
+        return NotImplemented
+
+    try:
+        state = _read_state(tensor)
+    except TypeError:  # The tensor is sparse, quantized or otherwise unsupported.
+        return NotImplemented
+    return _unpickled, (type(tensor), list(state), vars(tensor))
 
 
-def _unpickled(kind: type, state: list[Any], added: dict[str, Any]) -> Any:
-    tensor = _decode(kind, *state)
-    vars(tensor).update(added)
+# Stored pickles refer to this function, so its name and its parameters must not change.
+def _unpickled(cls: type, components: list[Any], user_attributes: dict[str, Any]) -> Any:
+    tensor = _decode_tensor(cls, *components)
+    vars(tensor).update(user_attributes)
     return tensor
 
 
-def _encode(tensor: Any) -> list[Any]:
-    _check_device(tensor)
+def _encode_tensor(tensor: Any) -> list[Any]:
+    """Return the components of a tensor, after checking that they can be read back."""
+    _check_is_on_cpu(tensor)
+    # PyTorch itself keeps nothing in a tensor's ``__dict__``.
     check_no_added_attributes(tensor, lambda name: False, "store its detach()")
-    _check_layout(*(components := _state(tensor))[:4])  # run the reader's checks
-    return components
+
+    state = _read_state(tensor)
+    _validate_state(state)
+    return list(state)
 
 
-def _check_layout(dtype: Any, shape: Any, order: list[Any], data: Any) -> None:
-    if dtype not in _PLAIN or sorted(_integers(order)) != list(range(len(shape))):
+def _decode_tensor(cls: type, *components: Any) -> Any:
+    """Rebuild a `Tensor` or a `Parameter` from untrusted components, sharing their memory."""
+    state = _TensorState(*components)
+    _validate_state(state)
+
+    # A tensor that is created in inference mode could never be used for training.
+    with torch.inference_mode(mode=False):
+        tensor = _view_data_as_tensor(state)
+        tensor = _toggle_lazy_flags(tensor, conjugate=state.is_conj, negate=state.is_neg)
+        tensor = tensor.detach().requires_grad_(state.requires_grad)
+        if cls is not torch.Tensor:
+            tensor = cls(tensor, state.requires_grad)
+        tensor.grad = state.grad
+    return tensor
+
+
+def _view_data_as_tensor(state: _TensorState) -> Any:
+    """Return a tensor over the stored bytes, with its dimensions back in their original order."""
+    if len(state.data) > 0:
+        contiguous = torch.frombuffer(state.data, dtype=state.dtype).view(state.shape)
+    else:  # `frombuffer` refuses an empty buffer.
+        contiguous = torch.empty(state.shape, dtype=state.dtype, device="cpu")
+
+    order = state.dimension_order
+    inverse_order = [order.index(dimension) for dimension in range(len(order))]
+    return contiguous.permute(inverse_order)
+
+
+def _validate_state(state: _TensorState) -> None:
+    """Raise ValueError unless a tensor's dtype, shape, order of dimensions and data agree."""
+    if state.dtype not in _SUPPORTED_DTYPES:
         raise ValueError("a tensor has an invalid dtype or order of dimensions")
-    size_bytes = math.prod(shape) * dtype.itemsize
-    if min(shape, default=0) < 0 or data.dtype != numpy.uint8 or data.shape != (size_bytes,):
+
+    order = _validate_dimensions(state.dimension_order)
+    if sorted(order) != list(range(len(state.shape))):
+        raise ValueError("a tensor has an invalid dtype or order of dimensions")
+
+    data = state.data
+    expected_bytes = math.prod(state.shape) * state.dtype.itemsize
+    has_negative_size = any(size < 0 for size in state.shape)
+    if has_negative_size or data.dtype != numpy.uint8 or data.shape != (expected_bytes,):
         raise ValueError("a tensor does not have the size that its shape says")
-    if dtype is torch.bool and data.max(initial=0) > 1:  # kernels count them by adding them up
+
+    # PyTorch counts true elements by adding up their bytes, so any other value would be miscounted.
+    if state.dtype is torch.bool and data.max(initial=0) > 1:
         raise ValueError("a boolean tensor has bytes other than 0 and 1")
 
 
-def _decode(kind: type, dtype: Any, shape: Any, order: list[int], data: Any, *rest: Any) -> Any:
-    is_conj, is_neg, requires_grad, grad = rest
-    _check_layout(dtype, shape, order, data)
-    with torch.inference_mode(mode=False):
-        if len(data):
-            dense = torch.frombuffer(data, dtype=dtype).view(shape)
-        else:
-            dense = torch.empty(shape, dtype=dtype, device="cpu")
-        bare = dense.permute([order.index(at) for at in range(len(order))])
-        tensor = _toggled(bare, is_conj, is_neg).detach().requires_grad_(requires_grad)
-        tensor = tensor if kind is torch.Tensor else kind(tensor, requires_grad)
-        tensor.grad = grad
-    return tensor
-
-
-def _integers(items: Any) -> list[int]:
-    if len(items) > MAX_DIMENSIONS:
+def _validate_dimensions(numbers: Any) -> list[int]:
+    """Return a number for each dimension as a list, checking their count and their type."""
+    if len(numbers) > MAX_DIMENSIONS:
         raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions; reshape() it")
-    return [require_type(int, item) for item in items]
+    return [require_type(int, number) for number in numbers]
 
 
-_COMPONENTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)
+def _make_tensor_shape(cls: type) -> Shape:
+    shape = checked_shape(
+        (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None),
+        encode=_encode_tensor,
+        decode=partial(_decode_tensor, cls),
+        key=_tensor_key,
+    )
+    return shape._replace(pickled=_reduce_for_pickle)
+
+
 SHAPES: Final[dict[type, Shape]] = {
-    **{
-        kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key)._replace(
-            pickled=_pickled
-        )
-        for kind in (torch.Tensor, torch.nn.Parameter)
-    },
+    torch.Tensor: _make_tensor_shape(torch.Tensor),
+    torch.nn.Parameter: _make_tensor_shape(torch.nn.Parameter),
     torch.Size: checked_shape(
-        (list,), lambda size: [_integers(size)], lambda sizes: torch.Size(_integers(sizes))
+        (list,),
+        encode=lambda size: [_validate_dimensions(size)],
+        decode=lambda sizes: torch.Size(_validate_dimensions(sizes)),
     ),
     torch.dtype: checked_shape(
-        (str,), lambda dtype: [str(dtype)], lambda name: _DTYPES[checked_text(name)]
+        (str,),
+        encode=lambda dtype: [str(dtype)],
+        decode=lambda name: _DTYPES_BY_NAME[checked_text(name)],
     ),
     torch.device: checked_shape(
-        (str,), lambda device: [str(device)], lambda name: torch.device(checked_text(name))
+        (str,),
+        encode=lambda device: [str(device)],
+        decode=lambda name: torch.device(checked_text(name)),
     ),
 }
