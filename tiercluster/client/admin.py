@@ -34,6 +34,7 @@ from tiercluster.operations.steps import Step, run
 from tiercluster.tiermap import (
     Command,
     Event,
+    Member,
     NodeState,
     OutcomeCode,
     RecoverVoters,
@@ -145,22 +146,22 @@ class Admin:
 
         raise last_error or DeadlineExceeded("no member reached a decision in time")
 
-    def status_of(self, address: str) -> NodeStatus | None:
+    def status_of(self, node: str) -> NodeStatus | None:
         """Fetch a node's status report.
 
         Args:
-            address: The node's address, as it appears in the tier map.
+            node: The node's ID, or its address as it appears in the tier map.
 
         Returns:
             The report, or None if the node does not answer or is not in the map.
         """
         try:
-            node = self._find_node_at(address)
-            if node is None:
+            member = self._find_member(node)
+            if member is None:
                 return None
 
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
-            reply = self._request(node, Kind.STATUS, StatusQuery(), timeout)
+            reply = self._request(member.id, Kind.STATUS, StatusQuery(), timeout)
             return decode_status(reply)
         except (Unavailable, DeadlineExceeded):
             return None
@@ -257,18 +258,15 @@ class Admin:
         self._last_map = fetched
         return fetched
 
-    def _find_node_at(self, address: str) -> str | None:
-        """Return the ID of the node at an address, using the last tier map if that is recent."""
+    def _find_member(self, id_or_address: str) -> Member | None:
+        """Return the member with this ID or address, using the last tier map if that is recent."""
         recent = self._last_map
         if recent is None or monotonic() > recent.fetched_at + MAP_MAX_AGE_S:
             tier_map = self.hello()
         else:
             tier_map = recent.tier_map
 
-        for member in tier_map.members:
-            if member.address == address:
-                return member.id
-        return None
+        return tier_map.member(id_or_address) or _member_at(tier_map, id_or_address)
 
     def _require_member(self, node: str) -> None:
         member = self.hello().member(node)
@@ -287,6 +285,16 @@ class Admin:
         self._pool.call(operation, timeout or self._timeout)
         assert operation.result is not None
         return operation.result
+
+
+def _member_at(tier_map: TierMap, address: str) -> Member | None:
+    """Return the member at an address. Members that are away may still be listed there, too."""
+
+    def up_first_then_newest(member: Member) -> tuple[bool, int]:
+        return member.state is NodeState.UP, member.since_version
+
+    candidates = [member for member in tier_map.members if member.address == address]
+    return max(candidates, key=up_first_then_newest, default=None)
 
 
 def _nodes_to_ask(fetched: _FetchedMap) -> list[str]:

@@ -43,6 +43,7 @@ MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
 MAX_OFFERED_ROWS = 256  # persistent entries in one message between nodes
 MAX_SCAN_PAGE = 1000
 CLIENT_ID_BYTES = 8
+NO_CLIENT = bytes(CLIENT_ID_BYTES)  # the client id in a member's request
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago than this cannot use `Request.prior`
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
@@ -109,6 +110,8 @@ class Status(IntEnum):
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
     WAITING = 14  # no answer yet, but a sign of life: the request waits for a disk or a new map
+    MISDIRECTED = 15  # not applied: the request is meant for another member (`Request.to`)
+    PROCEED = 16  # not applied: the room that the request has asked for is reserved (see `Slow`)
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
@@ -536,12 +539,15 @@ class Welcome(Result):
         map: A snapshot of the tier map (`tiermap.encoding`).
         direct_port: Accepts the same messages over plain TCP (`framing`); 0 if there is none. With
             encryption, the body may hold a `framing.Ticket` instead.
+        unreserved_bytes: A client that would have more than this in large writes under way must
+            first ask for room (see `Slow`). None if the node has ample memory.
     """
 
     node: str
     incarnation: str
     map: bytes
     direct_port: Unsigned = 0
+    unreserved_bytes: Unsigned | None = None
 
 
 @message
@@ -1410,6 +1416,8 @@ REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind
 
 # --- Whole messages -------------------------------------------------------------------------------
 
+_PEER_CLUSTER = Kind.PEER_CLUSTER  # avoids a slow enum lookup, like OK
+
 
 @dataclass(frozen=True, slots=True)
 class Sender:
@@ -1431,17 +1439,30 @@ UNBOUND = Sender()
 
 
 class Slow(NamedTuple):
-    """Extra header fields of a write over a slow link, whose call may outlast the request.
+    """Extra header fields of a write that may take long, for a slow link or for lack of memory.
 
     Attributes:
         kept_ms: How long after the request's deadline the node must still recognize a retry.
         body_of: The id of a refused STORE whose body the node has kept and is to reuse; 0 for none.
         body_bytes: The size of that body.
+        asked_bytes: The request only asks for room for its body, which has this size and is left
+            out. The answer is PROCEED, or SHED if the client is to ask again.
+        waited_ms: For how long the call that asks for room has been waiting.
+        room_of: The id of the request that has reserved room for this one; 0 for none.
     """
 
     kept_ms: int = 0
     body_of: int = 0
     body_bytes: int = 0
+    asked_bytes: int = 0
+    waited_ms: int = 0
+    room_of: int = 0
+
+
+# A member's id, and the `TierMap.founded` of its cluster. Every request has one, and a named tuple
+# would take longer to create and to encode.
+Recipient = tuple[str, str] | tuple[()]
+ANY_MEMBER: Recipient = ()
 
 
 @message
@@ -1453,6 +1474,8 @@ class Request:
         deadline_ms: When the request becomes void; 0 for never.
         client: Eight random bytes that identify the sender for its lifetime.
         retry: The request has been sent before.
+        to: The member that the request is meant for. Any other node refuses it, because an address
+            may have passed from one node to another.
         prior: The id of an earlier request for the same SET, or other write of one key, which a
             node may have applied. It is sent in place of ``retry``, together with ``began_ms``.
         began_ms: No later than when the first such request was sent.
@@ -1468,17 +1491,35 @@ class Request:
     retry: bool
     fields: Fields
     body: bytes = b""
+    to: Recipient = ANY_MEMBER
     prior: int = 0
     began_ms: int = 0
     slow: Slow | None = None
     sender: Sender = UNBOUND
 
     @staticmethod
-    def plain(kind: Kind, rid: int, client: bytes, fields: Fields, map_version: int = 0) -> Request:
+    def plain(
+        kind: Kind,
+        rid: int,
+        client: bytes,
+        fields: Fields,
+        map_version: int = 0,
+        to: Recipient = ANY_MEMBER,
+    ) -> Request:
         """Return a first attempt that has neither a deadline nor a body."""
         return Request(
-            kind, rid, map_version, deadline_ms=0, client=client, retry=False, fields=fields
+            kind, rid, map_version, deadline_ms=0, client=client, retry=False, fields=fields, to=to
         )
+
+    @staticmethod
+    def to_peer(
+        to: Recipient, kind: Kind, rid: int, map_version: int, fields: Fields, body: bytes
+    ) -> Request:
+        """Return a request from one member to another. It has no deadline and no client."""
+        if kind is _PEER_CLUSTER:  # it asks who has this address now
+            to = ANY_MEMBER
+        # Keywords would slow down every replicated write.
+        return Request(kind, rid, map_version, 0, NO_CLIENT, False, fields, body, to)  # noqa: FBT003
 
 
 @message

@@ -80,17 +80,16 @@ class ClientPort:
         # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
         router.sndhwm = 2 * SEND_MESSAGES
         router.handshake_ivl = HANDSHAKE_MS  # clients may be far away
-        router.routing_id = settings.id.encode()  # see `PeerLinks`
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)
         self.connections = Connections(router, client_places())
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
-            self._identities, self._drop, self._application_of, _is_sending
+            self._identities, self._drop, self._application_of, _is_sending, settings.memory
         )
         self._unread_requests = UnreadRequests(
-            self.connections, self._identities, _received_bytes, self._drop
+            self.connections, self._identities, _received_bytes, self._drop, settings.memory
         )
         self._is_discarding = False  # frames of a refused message are still to be read
         self._caller = b"", b""  # the identity and the key of the last request
@@ -205,10 +204,16 @@ class ClientPort:
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
+    def send(
+        self, identity: bytes, frames: list[bytes], now: float, trailer: list[bytes] | None = None
+    ) -> bool:
         """Send an answer without blocking, and return False if there is no room to queue it.
 
         An answer to a client that has disconnected is dropped, and counts as sent.
+
+        With encryption, ZeroMQ reports an answer as sent once it has made an encrypted copy, which
+        stays in memory until the client has read it. A ``trailer`` is a small message that follows
+        a large answer and is tracked in its place, so that the copy is counted too.
         """
         # A routing id alone does not say who gets the answer:
         # 1. A client waits for the disk, and disconnects.
@@ -226,6 +231,9 @@ class ClientPort:
             elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
+                if trailer is not None:
+                    self._send_with_receipt(routing_id, frames)  # which does not copy the body
+                    frames = trailer
                 unread.sent(identity, size, self._send_with_receipt(routing_id, frames), now)
             else:
                 send_frames(self.socket, [routing_id, *frames])
