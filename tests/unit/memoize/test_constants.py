@@ -11,7 +11,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster import Client, constant
 from tiercluster.memoize.hashing.columns import SLICE_CHARS
-from tiercluster.memoize.hashing.constants import CONSTANTS, MAX_HELD
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, MAX_HELD
 
 Log = pytest.LogCaptureFixture
 HEAD = """
@@ -125,7 +125,7 @@ def test_a_dropped_model_is_freed(project: Project, place: str) -> None:
     address = id(app.model)
     app.model = app.p = app.G = None
     gc.collect()
-    assert address not in CONSTANTS
+    assert address not in DECLARED_CONSTANTS
 
 
 @pytest.mark.slow
@@ -193,7 +193,7 @@ def test_a_value_without_a_hash_stays_undeclared_with_one_warning(caplog: Log) -
     value = constant(list[object]())
     value.append(number for number in range(3))
     assert constant(value) is constant(value) is value
-    assert id(value) not in CONSTANTS
+    assert id(value) not in DECLARED_CONSTANTS
     (warning,) = caplog.messages
     assert warning.startswith("tiercluster.constant has no effect on a value that cannot be hashed")
     assert "generator" in warning

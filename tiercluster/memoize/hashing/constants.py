@@ -45,7 +45,7 @@ class Constant:
     watcher: ref[Any] | None = None
 
 
-CONSTANTS: Final[dict[int, Constant]] = {}  # by the id of the value
+DECLARED_CONSTANTS: Final[dict[int, Constant]] = {}  # by the id of the value
 _kept_alive: dict[int, object] = {}  # the values without weak references, the oldest first
 
 
@@ -56,10 +56,10 @@ def declare(value: object, constant: Constant) -> None:
         try:
             # Remove the entry when the value is garbage-collected. The callback is passed the dead
             # reference, which `pop` takes as its default, so a missing entry raises no error.
-            constant.watcher = ref(value, partial(CONSTANTS.pop, value_id))
+            constant.watcher = ref(value, partial(DECLARED_CONSTANTS.pop, value_id))
         except TypeError:  # the type does not support weak references
             _kept_alive[value_id] = value
-        CONSTANTS[value_id] = constant
+        DECLARED_CONSTANTS[value_id] = constant
 
         if len(_kept_alive) > MAX_HELD:
             oldest_id = next(iter(_kept_alive))
@@ -69,7 +69,7 @@ def declare(value: object, constant: Constant) -> None:
 def forget(value_id: int) -> None:
     """Undo the declaration of the value with this id, if there is one."""
     with fork_lock():
-        CONSTANTS.pop(value_id, None)
+        DECLARED_CONSTANTS.pop(value_id, None)
         _kept_alive.pop(value_id, None)
 
 
@@ -84,4 +84,4 @@ def release_unused() -> None:
 
 def has_constant(values: Collection[object]) -> bool:
     """Return whether any of the values was declared with `tiercluster.constant`."""
-    return not CONSTANTS.keys().isdisjoint(map(id, values))
+    return not DECLARED_CONSTANTS.keys().isdisjoint(map(id, values))

@@ -70,7 +70,7 @@ from .cache_attributes import Role, cache_roles, is_written, refine_role
 from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, find_fill
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
-from .constants import CONSTANTS, Constant, has_constant
+from .constants import DECLARED_CONSTANTS, Constant, has_constant
 from .labels import Labels
 from .models import is_model, is_torch_module, model_state, with_sorted_indices
 from .references import DataPath, data_path_in, possible_references, variables_in
@@ -370,7 +370,9 @@ class Description:
             TypeError: A part other than a cache cannot be hashed.
         """
         # A string or number needs no walk, unless it was declared with `constant`.
-        if type(value) in self._primitive_types and not (CONSTANTS and self.find_constant(value)):
+        if type(value) in self._primitive_types and not (
+            DECLARED_CONSTANTS and self.find_constant(value)
+        ):
             is_long_text = length_hint(value) > columns.SLICE_CHARS
             digest = columns.digest_of_text(value) if is_long_text else digest_of(value)
             return Fingerprint(digest, digest)
@@ -439,7 +441,7 @@ class Description:
             TypeError: The value cannot be hashed.
         """
         # The user may have declared the value a constant, whose hash is already known.
-        if CONSTANTS and id(value) in CONSTANTS:
+        if DECLARED_CONSTANTS and id(value) in DECLARED_CONSTANTS:
             constant = self.find_constant(value)
             if constant is not None:
                 return self._describe_constant(value, constant)
@@ -462,7 +464,8 @@ class Description:
     def _describe_once(self, value: Any, max_depth: int) -> list[Any]:
         """Describe an object by a hash of its contents, which is reused if it occurs again.
 
-        An object that contains itself, or lies too deep, is queued for later instead.
+        An object that contains itself, or lies too deep, is represented by a number instead, and is
+        queued to be described later.
         """
         graph = self._graph
         value_id = id(value)
@@ -617,7 +620,7 @@ class Description:
 
         # A number or string is its own description, which saves a call. But the user may have
         # passed a long string to `tiercluster.constant`, and then `describe` must see it.
-        includes_constant = CONSTANTS and has_constant(items)
+        includes_constant = DECLARED_CONSTANTS and has_constant(items)
         plain_types = () if includes_constant else self._primitive_types
         descriptions = []
         for item in items:
@@ -714,7 +717,7 @@ class Description:
 
         None means that the value has to be hashed like any other.
         """
-        constant = CONSTANTS.get(id(value))
+        constant = DECLARED_CONSTANTS.get(id(value))
         if constant is None or not self.trusts_constants:
             return None
 
@@ -858,7 +861,7 @@ class Description:
         if spoofs_class(kind):
             return True  # a proxy, which has to be refused
 
-        if CONSTANTS and self.trusts_constants and has_constant(group):
+        if DECLARED_CONSTANTS and self.trusts_constants and has_constant(group):
             return True  # the user has passed one to `tiercluster.constant`, so its hash is known
 
         if kind not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):

@@ -319,10 +319,11 @@ class DefaultKeys:
         """Add the code, files and tensors in one item of a batch to the item's cache key.
 
         Args:
-            call: The item's call, whose key so far covers the inputs that all items share.
+            call: The item's call, whose key so far covers the inputs that all items share. Its
+                ``reaches`` are the code and variables in that key.
             description: The object that has hashed the item, and has collected those things.
             checked_code: The code that earlier items have already hashed.
-            mode: The caller's `torch_mode`.
+            mode: The caller's gradient and autocast settings, from `torch_mode`.
         """
         shared_key_suffix = str(call.key).removeprefix(call.group)
         shared_reach_count = len(call.reaches)

@@ -65,7 +65,8 @@ def check_memos(
 
 def _is_filled_helper(memo: Any) -> bool:
     """Return whether a memo is a function under `functools.cache` that holds any results."""
-    return type(memo) is LRU_CACHE_WRAPPER and memo.cache_info().currsize > 0
+    is_helper = type(memo) is LRU_CACHE_WRAPPER
+    return is_helper and memo.cache_info().currsize > 0
 
 
 def _input_digests_of(memo: Any) -> Recent[Hashable, bytes]:

@@ -26,7 +26,7 @@ from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
 from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
-from tiercluster.memoize.hashing.constants import CONSTANTS, Constant
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
@@ -198,7 +198,7 @@ class VariableDescription(Description):
     # --- paths inside the project, which must hash alike in every checkout ----------------------
 
     def describe(self, value: Any, levels: int) -> Any:
-        if type(value) is str and not (id(value) in CONSTANTS and self.trusts_constants):
+        if type(value) is str and not (id(value) in DECLARED_CONSTANTS and self.trusts_constants):
             return self._make_relative(value)
         return super().describe(value, levels)
 
@@ -342,7 +342,7 @@ class VariableDescription(Description):
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self.has_constant = True
-        self.guards.expect(partial(CONSTANTS.get, id(value)), constant)
+        self.guards.expect(partial(DECLARED_CONSTANTS.get, id(value)), constant)
         if constant.variables:  # it refers to environment variables
             self.needs_rehashing = True
         return super()._describe_constant(value, constant)

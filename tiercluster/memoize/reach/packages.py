@@ -186,13 +186,13 @@ class PackageSources:
         self._scan()
 
     def refresh(self) -> str:
-        """Update the attributes, and return a token that is the same object while they are equal.
+        """Update the attributes, and return their hash, which is one object while it is equal.
 
         The files are read again only after an import, a reload, a new global or a notebook cell.
         """
         if self._scanned_size != self._program_size() or not self._reload_guards.all_pass():
             self._scan()
-        return self._token
+        return self._state_digest
 
     def _program_size(self) -> _ProgramSize:
         package_globals = sum(map(len, self._namespaces))
@@ -222,7 +222,7 @@ class PackageSources:
             sorted(self.assigned_names),
             program_size.package_globals,
         )
-        self._token = sys.intern(digest_of(state).hex())
+        self._state_digest = sys.intern(digest_of(state).hex())
 
         # Set these last, so that another thread does not take an unfinished scan to be current.
         self._reload_guards = reload_guards

@@ -43,7 +43,7 @@ def random_use_in(functions: Iterable[FunctionType]) -> RandomUse:
     for function in functions:
         code = function.__code__
         for use, library_object in library_uses(function):
-            full_name = ".".join([library_object, *use.path])
+            full_name = ".".join([library_object, *use.path])  # such as "numpy.random.rand"
             generators = [name for name in RANDOM_MODULES if full_name.startswith(f"{name}.")]
 
             if _SEEDING_FUNCTION().search(full_name):

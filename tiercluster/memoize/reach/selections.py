@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
-from tiercluster.memoize.hashing.constants import CONSTANTS
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity
 from tiercluster.values.classes import derives_from, package_of
@@ -216,7 +216,7 @@ def _repeat_steps(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
 
 def is_plain_lookup(value: Any, selector: Selector) -> bool:
     """Return whether a lookup just fetches a stored item or attribute, without running code."""
-    if id(value) in CONSTANTS:
+    if id(value) in DECLARED_CONSTANTS:
         return False  # the whole has a known hash, while a part would be checked at each call
     if selector.lookup is Lookup.ATTRIBUTE:
         return _is_plain_class(type(value)) and _is_stored_attribute(value, selector.key)

@@ -285,7 +285,11 @@ class _Summarizer:
         return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
 
     def _describe_state(self, name: str, value: Any, levels: int) -> Any:
-        """Describe the contents of an object for hashing, without its class."""
+        """Describe the contents of an object for hashing, without its class.
+
+        ``name`` is the variable or attribute that holds the object. ``levels`` is how many more
+        levels of nested objects may be examined.
+        """
         kind: Any = type(value)
         if issubclass(kind, _COLLECTIONS):
             return self._describe_collection(name, value, levels)
@@ -569,10 +573,10 @@ class _Summarizer:
 def find_imported_globals(
     summary: Summary, sources: PackageSources, guards: Guards
 ) -> dict[str, Global]:
-    """Return the globals that summarized code gets through imports inside its functions.
+    """Return the globals that a large package's code gets through imports inside its functions.
 
-    A module that only some calls load is not examined, or the key would depend on the order of the
-    calls. All of the package's settings are included in its place.
+    A lazy module, which only some calls load, is not examined, or the key would depend on the order
+    of the calls. All of the package's settings are included in its place.
     """
     variables: dict[str, Global] = {}
     imports_lazy_module = summary.has_computed_imports
@@ -580,57 +584,86 @@ def find_imported_globals(
     for module, names in summary.imports:
         if module in sources.lazy_modules:
             imports_lazy_module = True
-        if module in sources.eager_modules:
-            lazy_submodules = {name for name in names if f"{module}.{name}" in sources.lazy_modules}
-            if lazy_submodules:
-                imports_lazy_module = True
-            namespace = globals_in(sys.modules.get(module))
-            variables |= find_globals(namespace, set(names) - lazy_submodules, guards)
+        if module not in sources.eager_modules:
+            continue
+
+        # In ``from package import name``, the name may be a lazy module too.
+        lazy_submodules = {name for name in names if f"{module}.{name}" in sources.lazy_modules}
+        if lazy_submodules:
+            imports_lazy_module = True
+
+        namespace = globals_in(sys.modules.get(module))
+        other_names = set(names) - lazy_submodules
+        if other_names:
+            variables |= find_globals(namespace, other_names, guards)
+        else:  # nothing shows which globals the code uses
+            variables |= find_all_globals(namespace, guards)
 
     if imports_lazy_module:
         for module, name in sources.settings:
-            variables[f"{module}.{name}"] = Global(
-                globals_in(sys.modules.get(module)), name, module
-            )
+            namespace = globals_in(sys.modules.get(module))
+            variables[f"{module}.{name}"] = Global(namespace, name, module)
     return variables
 
 
 def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Global]:
-    """Return all globals of a module, and of the user's modules that it holds."""
-    return find_globals(namespace, names=(), guards=guards)
+    """Return all globals of a module, and of the user's modules that it holds, by qualified name.
+
+    Checks are added to ``guards`` that notice a new global, or the replacement of such a module.
+    """
+    variables = {}
+    visited_ids = {id(namespace)}
+    queue = deque([namespace])
+
+    while queue:
+        current = queue.popleft()
+        guards.watch_contents(current)
+        module = module_name(current)
+        for name, value in list(current.items()):
+            if name.endswith("__"):
+                continue
+
+            if not _is_user_module(value):
+                variables[f"{module}.{name}"] = Global(current, name, module)
+            elif id(globals_in(value)) not in visited_ids:
+                visited_ids.add(id(globals_in(value)))
+                guards.expect(partial(current.get, name), value)
+                queue.append(globals_in(value))
+    return variables
 
 
 def find_globals(
     namespace: dict[str, Any], names: Collection[str], guards: Guards
 ) -> dict[str, Global]:
-    """Return the globals that code with these names may read, by qualified name.
+    """Return the globals that code may read, given the names that occur in it, by qualified name.
 
     If one of them is a user's module, the same names are looked up there too, so that the names
-    "config" and "RATE" find ``config.RATE``. Without any names, all globals are returned.
-
-    Checks are added to ``guards`` that notice if one of those modules is replaced.
+    "config" and "RATE" find ``config.RATE``. Checks are added to ``guards`` that notice if such a
+    module is replaced.
     """
     variables = {}
     visited_ids = {id(namespace)}
-    may_read_all = not names or "globals" in names  # ``globals()`` gives access to everything
+    may_read_all = "globals" in names  # ``globals()`` gives access to everything
     queue = deque([(namespace, may_read_all)])
 
     while queue:
         current, may_read_all = queue.popleft()
         module = module_name(current)
         for name, value in _readable_globals(current, names, guards, may_read_all=may_read_all):
-            is_user_module = issubclass(type(value), ModuleType) and user_package_of(value)
-            if not is_user_module:
+            if not _is_user_module(value):
                 variables[f"{module}.{name}"] = Global(current, name, module)
                 continue
 
             inner = globals_in(value)
-            is_mentioned = not names or name in names
-            if is_mentioned and id(inner) not in visited_ids:
+            if name in names and id(inner) not in visited_ids:
                 visited_ids.add(id(inner))
                 guards.expect(partial(current.get, name), value)
                 queue.append((inner, _may_read_all_of(inner, names)))
     return variables
+
+
+def _is_user_module(value: Any) -> bool:
+    return issubclass(type(value), ModuleType) and user_package_of(value) is not None
 
 
 def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
@@ -642,9 +675,12 @@ def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
 def _readable_globals(
     namespace: dict[str, Any], names: Collection[str], guards: Guards, *, may_read_all: bool
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each global in one module that code with these names may read."""
+    """Yield the name and value of each global in one module that code with these names may read.
+
+    With ``may_read_all``, the code may also compute names, as with `getattr`.
+    """
     if may_read_all:
-        guards.watch_contents(namespace)
+        guards.watch_contents(namespace)  # a new global might be read too
         candidates: Collection[str] = list(namespace)
     else:
         candidates = namespace.keys() & names
@@ -652,8 +688,8 @@ def _readable_globals(
     is_package = "__path__" in namespace
     for name in candidates:
         value = namespace.get(name)
-        # A package exports many functions, so a computed name is taken to mean only its data.
-        is_unmentioned_export = is_package and names and name not in names and callable(value)
+        # A package exports many functions, so assume that a computed name means only its data.
+        is_unmentioned_export = is_package and name not in names and callable(value)
         if not name.endswith("__") and not is_unmentioned_export:
             yield name, value
 

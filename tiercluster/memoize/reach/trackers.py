@@ -92,7 +92,8 @@ def _uses_of_self(method: Any) -> list[Use] | None:
     self_name = code.co_varnames[0]
     uses_of_self = []
     for use in analyze(code).uses:
-        # The longest path that stays within the object is one like ``self.log.append``.
+        # ``self.log.append`` changes the object's own list. A longer chain, such as
+        # ``self.owner.log.append``, may change some other object.
         if use.name == self_name and len(use.path) <= 2:
             uses_of_self.append(use)
         elif not _is_harmless(use, method):

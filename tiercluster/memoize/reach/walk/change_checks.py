@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.hashing.constants import CONSTANTS
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy, Scope
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.reach.descriptions import UnguardedDescription, VariableDescription
@@ -53,7 +53,7 @@ def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions)
     if constant and not constant.variables:
         # The user has declared the value with `constant`, and no environment variable affects it.
         # It is enough to check that the variable still holds that value.
-        guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
+        guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
     elif description.needs_rehashing:
         # Some values, such as arrays, change in place. Only hashing them again detects that.
         new_description = options.factory_for(UnguardedDescription)
@@ -81,7 +81,7 @@ def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
     if not content_checks.is_empty:
         # The user may pass the value to `constant` later, to avoid the cost of checking its
         # contents. Treat that as a change, so that these checks are dropped.
-        get_declaration = partial(CONSTANTS.get, id(hashed.value))
+        get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
         guards.expect(get_declaration, get_declaration())
         guards.extend(content_checks)
 

@@ -93,7 +93,11 @@ class LocalImports:
         return any(event is statement for event, _ in code.events)
 
     def _record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
-        """Record that the current function may import a user's module that is not loaded yet."""
+        """Record that the current function may import a user's module that is not loaded yet.
+
+        The key is derived again once the module has been loaded, so that it covers the module's
+        code and variables.
+        """
         self._state.guards.expect(partial(sys.modules.get, module), None)
 
         findings = self._state.findings
