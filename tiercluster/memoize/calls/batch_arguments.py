@@ -205,7 +205,11 @@ class BatchParameters:
         return argument._replace(value=value)
 
     def find_ambiguous(self, batch: Batch) -> list[str]:
-        """Name the arguments that may have a row per item, but are not declared split or shared."""
+        """Name the arguments that may have a row per item, but are not declared split or shared.
+
+        In ``score(texts, labels)`` with three texts and three labels, each label may belong to one
+        text (``split=``), or all labels may apply to every text (``shared=``).
+        """
         item_count = len(batch.items)
         if item_count <= 1:
             # A single item gets the whole argument, whether that is meant to be split or shared.

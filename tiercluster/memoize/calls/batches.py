@@ -187,20 +187,26 @@ class BatchedCalls(CachedCalls):
         self._reject_options_on_items()
 
     def _reject_options_on_items(self) -> None:
-        """Raise ValueError if ``ignore=`` or ``depends_on=`` names an argument that is per item."""
+        """Raise ValueError if ``ignore=`` or ``depends_on=`` refers to the list of items.
+
+        Ignoring the items would give them all the same key. The functions in ``depends_on=`` are
+        called once for the whole list, so they cannot take any argument that differs by item.
+        """
         items_name = self._parameters.items_name
-        dependencies = self.tracking.depends_on
-        used_by_depends_on = dependencies.arguments if dependencies else set()
+        per_item_names = (items_name, *self._batching.split)  # ``split=`` names parallel lists
 
-        per_item_names = (items_name, *self._batching.split)
-        misused = [name for name in per_item_names if name in used_by_depends_on]
+        misused_names = []
         if items_name in self._caching.ignore:
-            misused.append(items_name)
+            misused_names.append(items_name)
 
-        if misused:
+        depends_on = self.tracking.depends_on
+        if depends_on:
+            misused_names += [name for name in per_item_names if name in depends_on.arguments]
+
+        if misused_names:
             raise ValueError(
-                f"ignore= and depends_on= cannot use {min(misused)!r}, which holds the items; "
-                "say what identifies an item with hash_by="
+                f"ignore= and depends_on= cannot use {min(misused_names)!r}, which holds the "
+                "items; say what identifies an item with hash_by="
             )
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
@@ -297,7 +303,8 @@ class BatchedCalls(CachedCalls):
             hits.append((yield from self._explainer.find_hit(call)))
 
         # A script may have stored some of the results before its project was renamed.
-        for former in (yield from self._readable_under_former_names(is_after_miss=False)):
+        former_functions = yield from self._find_under_former_names()
+        for former in former_functions:
             former_keys = yield from former._derive_keys(batch)
             for index, call in enumerate(former_keys.item_calls):
                 if hits[index] is None:
@@ -310,8 +317,8 @@ class BatchedCalls(CachedCalls):
         """Explain the first of the items that would miss, and say how many there are."""
         missing_calls = [keys.item_calls[index] for index in missing_indexes]
 
-        # A real call would first repeat the imports of an earlier run. If that changes the keys,
-        # the items may hit after all.
+        # If the function imports modules when it runs, its results are stored under keys that
+        # include their code. Import them as a real call would, since the items may then hit.
         first_batch = missing_calls[: self._batching.batch_size]
         have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
         if have_keys_changed:
@@ -330,7 +337,7 @@ class BatchedCalls(CachedCalls):
 
     def _derive_keys(self, batch: Batch) -> Procedure[_BatchKeys]:
         """Derive the cache keys of a batch, without blocking an event loop."""
-        if self._payoff.has_slow_keys:
+        if self._payoff.has_slow_keys:  # let other tasks run before hashing blocks them
             yield from yield_to_event_loop()
         shared_call = self._derive_shared_call(batch)
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
@@ -338,7 +345,7 @@ class BatchedCalls(CachedCalls):
         derive_item_calls = partial(self._derive_item_calls, batch, shared_call, torch_mode())
         may_read_files = isinstance(self._keys.scheme, DefaultKeys)
         if may_read_files:
-            item_calls = yield FileWork(derive_item_calls)
+            item_calls = yield FileWork(derive_item_calls)  # an async client uses a thread
         else:
             item_calls = derive_item_calls()
         return _BatchKeys(shared_call, item_calls)
@@ -426,17 +433,27 @@ class BatchedCalls(CachedCalls):
             lookup = yield from ignoring_bugs(self._look_up(batch, mode), self.caveats)
 
         if lookup is None:
-            # Nothing is cached, but the function still runs in batches. Indexes stand in for keys.
-            indexes = range(len(batch.items))
-            computed_rows = yield from self._compute_missing_rows(batch, indexes, {}, switches.OFF)
-            return rows.join(_rows_in_order(computed_rows, indexes))
+            return (yield from self._run_in_batches_uncached(batch))
 
         keys = lookup.keys
         all_rows = yield from self._compute_missing_rows(batch, keys, lookup.cached_rows, mode)
+
+        # Reconsider whether caching this function saves more time than hashing its inputs takes.
         if mode == switches.ON:
-            review = self._monitor.review_call(lookup.shared_call, started_at, keys[0], len(keys))
+            review = self._monitor.review_call(
+                lookup.shared_call, started_at, key=keys[0], item_count=len(keys)
+            )
             yield from ignoring_bugs(review, self.caveats)
+
         return rows.join(_rows_in_order(all_rows, keys))
+
+    def _run_in_batches_uncached(self, batch: Batch) -> Procedure[Any]:
+        """Compute all items without the cache, but still at most ``batch_size`` at a time."""
+        indexes = range(len(batch.items))  # these stand in for the keys
+        rows_by_index = yield from self._compute_missing_rows(
+            batch, keys=indexes, cached_rows={}, mode=switches.OFF
+        )
+        return rows.join(_rows_in_order(rows_by_index, indexes))
 
     def _compute_missing_rows(
         self, batch: Batch, keys: Sequence[Any], cached_rows: Mapping[Any, Row], mode: str
@@ -487,30 +504,38 @@ class BatchedCalls(CachedCalls):
             record_files(shared_call.including(item_calls).keyed_paths)
 
         distinct_calls = list({call.key: call for call in item_calls}.values())
-        if len(distinct_calls) < len(item_calls):
+        has_repeated_items = len(distinct_calls) < len(item_calls)
+        if has_repeated_items:
             self._warn_if_function_is_random(item_calls[0])
 
-        if mode != switches.ON:  # a refresh reads nothing
+        # A refresh reads nothing, and must not leave old results under a script's former names.
+        if mode != switches.ON:
             args, kwargs = batch.arguments()
             yield from self._invalidate_under_former_names(args, kwargs)
             return _Lookup(shared_call, item_calls, cached_rows={})
 
         cached_rows = yield from self._read_rows(distinct_calls, started_at)
         lookup = _Lookup(shared_call, item_calls, cached_rows)
-        if len(cached_rows) < len(distinct_calls):
+
+        has_misses = len(cached_rows) < len(distinct_calls)
+        if has_misses:
             yield from self._try_deriving_key(self._add_rows_from_former_names(batch, lookup))
             yield from self._report_misses(lookup)
         return lookup
 
     def _warn_if_function_is_random(self, call: Call) -> None:
-        """Warn that equal items get one result, if the function uses unseeded randomness.
+        """Warn that repeated items get the same result, if the function uses unseeded randomness.
 
-        A user who repeats a prompt for such a function wants several samples.
+        For example, a user who calls ``sample(["a", "a"])`` expects two different samples.
         """
-        functions = (function for reach in call.reaches for function in reach.definitions.functions)
-        used_names = {name for function in functions for name in _global_names(function)}
+        # Collect the globals that the function uses, directly or through its helpers.
+        used_names = set[str]()
+        for reachable_code in call.reaches:
+            for function in reachable_code.definitions.functions:
+                used_names |= _global_names(function)
 
-        for source in sorted(_RANDOM_SOURCES & used_names):
+        used_random_sources = _RANDOM_SOURCES & used_names
+        for source in sorted(used_random_sources):
             if not self.tracking.is_untracked(source):
                 caveat = Caveat(
                     "gives equal items one result, although it uses {}",
@@ -522,7 +547,8 @@ class BatchedCalls(CachedCalls):
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
         """Add the rows to ``lookup`` that a script has stored before its project was renamed."""
-        for former in (yield from self._readable_under_former_names(is_after_miss=True)):
+        former_functions = yield from self._find_under_former_names_after_miss()
+        for former in former_functions:
             started_at = monotonic()
             missing_index_by_key = {
                 key: index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows
@@ -560,6 +586,7 @@ class BatchedCalls(CachedCalls):
             hit_count = yield from self._read_chunk(chunk, into=values)
             read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
 
+        # A custom key may hold a value that some other code has stored, which counts as a miss.
         cached_rows = {key: value for key, value in values.items() if rows.is_row(value)}
         if cached_rows:
             overhead_s = monotonic() - called_at
@@ -573,7 +600,8 @@ class BatchedCalls(CachedCalls):
         yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
 
         # A call that has missed may have a result under one of its alternative keys (variants).
-        if len(into) - size_before < len(calls):
+        hit_count = len(into) - size_before
+        if hit_count < len(calls):
             yield from self._variants.detect_variants(calls)
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
@@ -598,7 +626,7 @@ class BatchedCalls(CachedCalls):
     def _load_batch(
         self, batch: Batch, missed_keys: list[Key], mode: str, total_missing: int
     ) -> Procedure[list[Row]]:
-        """Compute and store one batch of items that have missed, and return their rows.
+        """Compute and store one batch of items that have missed, and return a result row for each.
 
         Args:
             batch: The arguments of the batch.
@@ -621,9 +649,11 @@ class BatchedCalls(CachedCalls):
         if missing_indexes:
             missing_batch = batch.select(missing_indexes)
             missing_calls = [lookup.item_calls[index] for index in missing_indexes]
-            fill = self._fill(missing_batch, lookup.shared_call, missing_calls, mode, total_missing)
+            compute = self._compute_and_store_rows(
+                missing_batch, lookup.shared_call, missing_calls, mode, total_missing
+            )
             fallback = partial(self._rows_after_bug, missing_batch, mode)
-            new_rows = yield from with_bug_fallback(fill, self.caveats, fallback)
+            new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
 
             for index, row in zip(missing_indexes, new_rows, strict=True):
                 rows_by_key[keys[index]] = row
@@ -647,6 +677,7 @@ class BatchedCalls(CachedCalls):
             return None
         shared_call, item_calls = keys
 
+        # The modules that the function imported during an earlier run belong in the keys, too.
         have_imports_changed_keys = yield from self._repeat_batch_imports(shared_call, item_calls)
         if have_imports_changed_keys:
             return (yield from self._look_up_again(batch, missed_keys, mode))
@@ -654,11 +685,12 @@ class BatchedCalls(CachedCalls):
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run of the program, too, so that run's results are under the new keys.
         cached_rows: dict[Key, Row] = {}
-        if mode == switches.ON and [call.key for call in item_calls] != missed_keys:
+        current_keys = [call.key for call in item_calls]
+        if mode == switches.ON and current_keys != missed_keys:
             cached_rows = yield from self._read_rows(item_calls, called_at=monotonic())
         return _Lookup(shared_call, item_calls, cached_rows)
 
-    def _fill(
+    def _compute_and_store_rows(
         self, batch: Batch, shared_call: Call, item_calls: list[Call], mode: str, total_missing: int
     ) -> Procedure[list[Row]]:
         """Run the function on a batch, then cache and return each item's result.
@@ -670,7 +702,8 @@ class BatchedCalls(CachedCalls):
             mode: Whether this is a miss or a refresh.
             total_missing: The number of uncached items in the user's whole call.
         """
-        # Avoid overwriting results that are still right for other files or environments.
+        # An item may have a result that is wrong here, but right for other files or another
+        # environment. Choose an alternative key (variant) that does not overwrite it.
         if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
@@ -678,7 +711,8 @@ class BatchedCalls(CachedCalls):
 
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
-            if any(item_metadata) and mode == switches.ON:
+            can_store_any = any(item_metadata)
+            if can_store_any and mode == switches.ON:
                 costly_misses = self._decorated.costly_misses
                 yield from costly_misses.warn_if_recomputed(item_calls, run.cost_s, total_missing)
             return self._results_to_store(run, item_calls, item_metadata, total_missing)
@@ -703,9 +737,9 @@ class BatchedCalls(CachedCalls):
         # Another thread may have changed an argument while the keys were being reserved. Default
         # keys are checked after the run anyway, but custom keys must be checked now.
         scheme = self._keys.scheme
-        are_keys_current = isinstance(scheme, DefaultKeys) or all(
-            scheme.is_unchanged(call) for call in item_calls
-        )
+        are_keys_current = True
+        if not isinstance(scheme, DefaultKeys):
+            are_keys_current = all(scheme.is_unchanged(call) for call in item_calls)
 
         run = begin_run(self._keys, whole_call)
         stopwatch = Stopwatch(is_thorough=whole_call.check_s > NOTICEABLE_CHECK_S)
@@ -715,9 +749,11 @@ class BatchedCalls(CachedCalls):
         busy_s = stopwatch.busy_s(elapsed_s)
 
         result_rows = call_user_code(self._split_result, result, batch)
-        tracing = _build_item_traces(run, whole_call, result, batch.items)
+
+        # A trace lists the files and variables that an item used. Without one, it is not stored.
+        build_traces = _build_item_traces(run, whole_call, result, batch.items)
         traces: list[bytes] = yield from self._api.best_effort(
-            tracing, fallback=[], subject=self._keys.name
+            build_traces, fallback=[], subject=self._keys.name
         )
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
@@ -734,10 +770,10 @@ class BatchedCalls(CachedCalls):
         result_rows = rows.split(result, batch.items, split_values, self._keys.name)
 
         # An item's position would be different in another batch, so it must not be cached.
-        has_several_rows = len(result_rows) > 1
-        may_count = has_several_rows and "enumerate" in _global_names(innermost(self._function))
-        if may_count and rows.contain_batch_positions(result_rows, batch.items):
-            raise Unsplittable("returns the position of each item in its batch", result)
+        if len(result_rows) > 1:
+            uses_enumerate = "enumerate" in _global_names(innermost(self._function))
+            if uses_enumerate and rows.contain_batch_positions(result_rows, batch.items):
+                raise Unsplittable("returns the position of each item in its batch", result)
         return result_rows
 
     def _results_to_store(
@@ -755,10 +791,13 @@ class BatchedCalls(CachedCalls):
             item_metadata: The metadata for each item; None if its key could not be reserved.
             total_missing: The number of uncached items in the user's whole call.
         """
-        # One item may take only milliseconds. What is costly to lose is the call as a whole.
+        # Costly results are also written to disk. One item may take only milliseconds, so this
+        # goes by the cost of the whole call.
         persist = self._caching.persist
-        if self._api.persists(persist, run.cost_s * total_missing):
+        whole_call_cost_s = run.cost_s * total_missing
+        if self._api.persists(persist, whole_call_cost_s):
             persist = True
+
         are_inputs_unchanged = bool(run.traces)
 
         results: list[Storable | Outcome] = []

@@ -117,7 +117,7 @@ class PayoffMonitor:
         yield from self._forbid_bypass_after_long_wait(run_time)
 
         if is_costly:
-            # Store the raised threshold, so that later processes do not repeat the mistake.
+            # Skipping the cache was a mistake. Make later processes more reluctant to do so, too.
             write = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
             yield from self._api.circuit_breaker.guard(write)
         return value
@@ -132,7 +132,7 @@ class PayoffMonitor:
     def review_call(
         self, call: Call, started_at: float, key: Key, item_count: int = 1
     ) -> Procedure[None]:
-        """Record the times of a finished call, and judge whether caching still saves time.
+        """Record how long a call took to check (hash) its inputs, and judge if caching saves time.
 
         Args:
             call: The call, with its measured times.
@@ -146,14 +146,16 @@ class PayoffMonitor:
         check = _check_of(call, started_at, key, item_count)
         with fork_lock():
             is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
-            slow_checks = self._payoff.extend_streak(check)
+            consecutive_slow_checks = self._payoff.extend_streak(check)
             have_moderate_checks_added_up = self._payoff.add_moderate_check(call.check_s)
 
-        if check.run is not None and is_slow_again:
+        # Repeated slow checks may soon turn caching off, which is wrong for a function that waits.
+        if is_slow_again and check.run is not None:
             yield from self._forbid_bypass_after_long_wait(check.run)
 
-        if slow_checks:
-            yield from self._run_best_effort(self._judge_slow_checks(call, slow_checks))
+        # Slow checks can turn caching off. Moderately slow ones cause at most a warning.
+        if consecutive_slow_checks:
+            yield from self._run_best_effort(self._judge_slow_checks(call, consecutive_slow_checks))
         elif have_moderate_checks_added_up:
             yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
 
@@ -162,23 +164,32 @@ class PayoffMonitor:
             yield from self._api.circuit_breaker.guard(with_one_timeout(procedure))
 
     def _judge_slow_checks(self, call: Call, checks: Sequence[Check]) -> Procedure[None]:
-        """Compare the slow checks of consecutive calls with their runs, and bypass or warn."""
-        payoff = self._payoff
+        """After several calls were slow to hash their inputs, stop caching if it loses time."""
         runs = yield from self._read_run_times(checks)
         if runs is None:
             return
-        with fork_lock():
-            payoff.judge_streak(min(check.seconds for check in checks), runs)
 
-        if payoff.state is State.LOSING_TIME and self._reason_to_keep_caching() is None:
+        shortest_check_s = min(check.seconds for check in checks)
+        with fork_lock():
+            self._payoff.judge_streak(shortest_check_s, runs)
+
+        may_stop_caching = self._reason_to_keep_caching() is None
+        if self._payoff.state is State.LOSING_TIME and may_stop_caching:
             yield from self._try_to_bypass(call)
 
-        # If the function has to stay cached, all that we can do is tell the user what that costs.
+        self._warn_if_kept_at_a_cost(call)
+
+    def _warn_if_kept_at_a_cost(self, call: Call) -> None:
+        """Tell the user what it costs that a function with slow inputs has to stay cached."""
+        keep_reason = self._reason_to_keep_caching()
+        if keep_reason is None:
+            return
+
+        payoff = self._payoff
         is_slower_cached = payoff.state is State.LOSING_TIME and payoff.run_s < payoff.check_s
-        reason = self._reason_to_keep_caching()
-        if is_slower_cached and reason is not None:
-            self._warn(_SLOWER_WARNING, call, self.describe_times(), keep_reason=reason)
-        elif reason is KeepReason.ASYNC:
+        if is_slower_cached:
+            self._warn(_SLOWER_WARNING, call, self.describe_times(), keep_reason=keep_reason)
+        elif keep_reason is KeepReason.ASYNC:  # hashing the inputs blocks the event loop
             self._warn(_BLOCKING_WARNING, call, self.describe_times())
 
     def _read_run_times(self, checks: Sequence[Check]) -> Procedure[list[RunTime] | None]:
@@ -201,6 +212,7 @@ class PayoffMonitor:
         limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)
 
+        # A slow run in any process raises the time that must be wasted before caching stops.
         payoff = self._payoff
         with fork_lock():
             payoff.is_bypass_forbidden |= limits.is_forbidden

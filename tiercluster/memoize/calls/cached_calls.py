@@ -327,10 +327,10 @@ class CachedCalls:
     def _call_without_running(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Procedure[Any]:
-        """Make an ordinary call, but raise `NotCached` wherever that would run the function."""
-        # Within `cached_off` or `cached_refresh`, each call would run the function.
+        """Return the cached result, or raise `NotCached` instead of running the function."""
+        # A `cached_off` or `cached_refresh` block forbids reading the cache, so there is no hit.
         if switches.mode_of_block() is None:
-            with suppress(FunctionFailed):
+            with suppress(FunctionFailed):  # raised by `_fail_instead_of_running` on a miss
                 call = self._call_in_mode(args, kwargs, switches.ON)
                 return (yield from intercepted(call, Compute, _fail_instead_of_running))
 
@@ -363,7 +363,8 @@ class CachedCalls:
 
         The function runs only if ``result`` is None, which means that it has not run yet.
         """
-        if mode == switches.REFRESH:  # the old result must not stay
+        # The user has asked to replace the old result, so later calls must not get it.
+        if mode == switches.REFRESH:
             yield from ignoring_bugs(self.invalidate(args, kwargs), self.caveats)
         if result is not None:
             return result.value
@@ -374,7 +375,7 @@ class CachedCalls:
         if mode == switches.OFF:
             return (yield from self._run_uncached(args, kwargs))
 
-        # The cache is bypassed if checking the inputs has been slower than running the function.
+        # Skip the cache if hashing the inputs has proved slower than running the function.
         payoff = self._payoff
         if payoff.was_last_check_slow and mode == switches.ON and self._monitor.should_bypass():
             return (yield from self._monitor.time_uncached_run(self._run_uncached(args, kwargs)))
@@ -403,7 +404,7 @@ class CachedCalls:
 
         value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
 
-        # After a slow check, reconsider whether caching this function saves time.
+        # If hashing the inputs was slow, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
             yield from self._monitor.review_call(call, started_at, call.key)
         return value
@@ -416,33 +417,38 @@ class CachedCalls:
         api = self._api
         deadline = first_read_deadline(api)
 
-        # To save a request, a read that misses also reserves (claims) the key for our result. It
-        # must not if another caller may get the lock, or if imports may still change the key.
+        # After a miss, the key is reserved for our result. `claim.fetch` does that in the same
+        # request as the read. But it is too early to reserve the key if another caller may win
+        # the lock, or if the key may still change because the function imports more modules.
         claim = Claim(api, call.key)
-        fetch: Fetch
-        if self._lock or call.awaited_modules:
-            fetch = api.fetch
-        else:
-            fetch = claim.fetch
+        fetch: Fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
 
-        read = self._read_with_ttl if self._stale_s else api.lookup
-        reading: Procedure[Any] = read(claim.encoded_key, fetch)
-        cached = yield from api.or_recompute(reading, self._variants.on_unreadable_result)
+        read: Procedure[Any]
+        if self._stale_s:
+            read = self._read_with_ttl(claim.encoded_key, fetch)
+        else:
+            read = api.lookup(claim.encoded_key, fetch)
+        cached = yield from api.or_recompute(read, self._variants.on_unreadable_result)
 
         if cached is None:
-            miss = self._handle_miss(call, claim, started_at, deadline)
-            return (yield from claims.withdraw_on_error([claim], miss))
+            handle_miss = self._handle_miss(call, claim, started_at, deadline)
+            return (yield from claims.withdraw_on_error([claim], handle_miss))
 
         # With ``stale=``, a result is renewed during the last seconds before it expires.
         if self._stale_s and cached.ttl_s <= self._stale_s and switches.allows_runs():
-            loader = self._new_loader(call)
-            outcome = yield from self._renew(cached, loader)
-            self._count_outcome(loader.call, outcome, started_at)
-            return outcome.value
+            return (yield from self._renew_and_count(call, cached, started_at))
 
-        # This is `_count_hit`, inlined because every hit runs it.
+        # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
         return cached.value
+
+    def _renew_and_count(
+        self, call: Call, stale: ResultWithTtl, started_at: float
+    ) -> Procedure[Any]:
+        loader = self._new_loader(call)
+        outcome = yield from self._renew(stale, loader)
+        self._count_outcome(loader.call, outcome, started_at)
+        return outcome.value
 
     def _read_with_ttl(self, encoded_key: bytes, fetch: Fetch) -> Procedure[ResultWithTtl | None]:
         """Read a result with its remaining TTL; None on a miss."""
@@ -463,7 +469,8 @@ class CachedCalls:
         """Return the call for these arguments, with its complete key."""
         return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
 
-    def _repeat_earlier_imports(self, call: Call) -> Procedure[Call]:
+    def _with_lazy_imports_in_key(self, call: Call) -> Procedure[Call]:
+        """Extend the key by the modules that an earlier run imported inside the function."""
         return repeat_earlier_imports(self._keys, self._catalog, call)
 
     def _try_adding_files_to_key(self, call: Call) -> Procedure[bool]:
@@ -512,25 +519,27 @@ class CachedCalls:
             started_at: The monotonic time at which the call began.
             deadline: If the first read has taken until this time, the lock is skipped.
         """
-        # An earlier run may have imported modules, and stored its result under a key with them.
+        # If the function imports modules when it runs, its result is stored under a key that
+        # includes their code. Start over with that key.
         is_first_lookup = call.variant == 0
         if is_first_lookup:
-            with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
-            if with_imports is not None and with_imports.key != call.key:
-                record_files(with_imports.keyed_paths)
-                return (yield from self._get_or_compute(with_imports, started_at))
+            extended_call = yield from self._try_deriving_key(self._with_lazy_imports_in_key(call))
+            if extended_call is not None and extended_call.key != call.key:
+                record_files(extended_call.keyed_paths)
+                return (yield from self._get_or_compute(extended_call, started_at))
 
-        # A call can have several results (variants), for different files or environments. If the
-        # read was able to reserve the key, there are none.
-        if not claim.is_owned:
-            chosen, cached = yield from self._choose_variant(call, claim)
+        # A call can have several results (variants), for different files or environments. The
+        # store lets a read reserve the key only if there are none.
+        may_have_variants = not claim.is_owned
+        if may_have_variants:
+            variant_call, cached = yield from self._choose_variant(call, claim)
             if cached is not None:
-                if self._stale_s and chosen.variant > call.variant:
+                if self._stale_s and variant_call.variant > call.variant:
                     # Read it again with its TTL, since it may be due for renewal.
-                    return (yield from self._get_or_compute(chosen, started_at))
-                self._count_hit(chosen, started_at)
+                    return (yield from self._get_or_compute(variant_call, started_at))
+                self._count_hit(variant_call, started_at)
                 return cached.value
-            call = chosen
+            call = variant_call
 
         # A script may have stored the result before its project was renamed.
         cached = yield from self._read_under_former_names(call, started_at)
@@ -541,16 +550,20 @@ class CachedCalls:
         return (yield from self._compute_missing(call, claim, started_at, deadline))
 
     def _choose_variant(self, call: Call, claim: Claim) -> Procedure[Choice]:
-        """After a miss, find a variant of the call with a usable result, or one to store it in."""
-        has_asked_for_claim = not (self._lock or call.awaited_modules)
-        if has_asked_for_claim:
-            # The store refuses a claim if the call has any variant, so they are worth reading.
+        """After a miss, look among the call's other results for one that is usable here.
+
+        A call can have several results (variants), for different files or environments. If none
+        is usable, the returned `Choice` says under which key to store a new one.
+        """
+        has_tried_to_reserve_key = not (self._lock or call.awaited_modules)
+        if has_tried_to_reserve_key:
+            # Unless the request itself failed, the store has refused because a variant exists.
             has_variants = not claim.has_failed
         else:
             has_variants = False
             yield from self._variants.detect_variants([call])
 
-        (choice,) = yield from self._variants.choose([call], always=has_variants)
+        (choice,) = yield from self._variants.choose([call], force_search=has_variants)
         return choice
 
     def _compute_missing(
@@ -559,9 +572,11 @@ class CachedCalls:
         """Compute and store a missing result, or wait for another caller that is doing so."""
         yield from self._log_miss(call)
 
-        # If this process may not run the function, its lock would only make all waiters compute.
-        lock = self._lock if self._lock and switches.allows_runs() else None
-        loader = self._new_loader(call, claim if claim.is_owned else None)
+        # A process that may not run the function must not take the lock. It would fail while
+        # holding it, and all the callers that wait for it would then compute at once.
+        lock = self._lock if switches.allows_runs() else None
+        owned_claim = claim if claim.is_owned else None
+        loader = self._new_loader(call, owned_claim)
         outcome = yield from load_missing(loader, lock, deadline)
 
         self._count_outcome(loader.call, outcome, started_at)
@@ -670,12 +685,17 @@ class CachedCalls:
         return (yield from self._recompute(call, delete_other_versions=has_default_key))
 
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
-        """Run the function and replace the call's result, so that no older result can survive."""
-        with_imports = yield from self._try_deriving_key(self._repeat_earlier_imports(call))
-        call = with_imports or call
+        """Run the function and replace the call's result, so that no older result can survive.
 
-        # A key can change during a run, as when the function writes one of its input files. So an
-        # older run that began under another key could store under ours, unless we delete that key.
+        The difficulty is a run that began earlier and is still going on. Its key can change before
+        it stores its result, for example if the function writes one of its own input files.
+        Deleting the key that such a run has reserved prevents it from storing anything.
+        """
+        extended_call = yield from self._try_deriving_key(self._with_lazy_imports_in_key(call))
+        if extended_call is not None:
+            call = extended_call
+
+        # Stop the earlier runs that began under another key, and may end under ours.
         can_key_change = _can_key_change(call)
         if delete_other_versions or can_key_change:
             yield from self._delete_all_versions(call.group, except_key=call.key)
@@ -685,7 +705,8 @@ class CachedCalls:
         outcome = yield from loader.compute_and_store(LockState())
         yield from self._delete_unreplaced([call], [outcome])
 
-        # If our result was rejected, an older run may have moved from our key to another one.
+        # An earlier run that began under our key may have ended under another. It would have
+        # removed our reservation in doing so, which shows in our result not being stored.
         if can_key_change and outcome.status is not Status.STORED:
             yield from self._delete_all_versions(call.group)
         return outcome.value
@@ -721,6 +742,10 @@ class CachedCalls:
         return had_result or had_former_result
 
     def _delete_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+        """Delete the results for these arguments, and return whether there were any.
+
+        With a default key, that covers all versions of the code. A custom key has only one result.
+        """
         try:
             key_prefix = self._keys.scheme.group(args, kwargs)
             if key_prefix:
@@ -795,7 +820,7 @@ class CachedCalls:
 
         try:
             call = yield from self._derive_call(args, kwargs)
-            call = yield from self._repeat_earlier_imports(call)
+            call = yield from self._with_lazy_imports_in_key(call)
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
@@ -804,8 +829,9 @@ class CachedCalls:
             return explanation
 
         # A script may have stored the result before its project was renamed.
-        for former in (yield from self._readable_under_former_names(is_after_miss=False)):
-            former_explanation = yield from former.explain(args, kwargs)
+        former_functions = yield from self._find_under_former_names()
+        for former_function in former_functions:
+            former_explanation = yield from former_function.explain(args, kwargs)
             if former_explanation.reason == "hit":
                 return former_explanation
         return explanation
@@ -839,20 +865,25 @@ class CachedCalls:
                 )
         return [self._by_former_name[name] for name in names]
 
-    def _readable_under_former_names(self, *, is_after_miss: bool) -> Procedure[list[Self]]:
+    def _find_under_former_names(self) -> Procedure[list[Self]]:
         """Return this function under each former name from which a call may take its result."""
         if self._stale_s:  # a result under a former name would never be renewed
             return []
-        if is_after_miss:
-            names = yield from self._former_names.find_after_miss()
-        else:
-            names = yield from self._former_names.find()
+        names = yield from self._former_names.find()
+        return self._under_names(names)
+
+    def _find_under_former_names_after_miss(self) -> Procedure[list[Self]]:
+        """Like `_find_under_former_names`, but also register the script's current name."""
+        if self._stale_s:
+            return []
+        names = yield from self._former_names.find_after_miss()
         return self._under_names(names) if names else []
 
     def _read_under_former_names(self, call: Call, started_at: float) -> Procedure[Just | None]:
         """Return the result that a script has stored for this call under a former name, if any."""
-        for former in (yield from self._readable_under_former_names(is_after_miss=True)):
-            read = former._read_without_claim(call.args, call.kwargs, started_at)
+        former_functions = yield from self._find_under_former_names_after_miss()
+        for former_function in former_functions:
+            read = former_function._read_without_claim(call.args, call.kwargs, started_at)
             cached = yield from self._try_deriving_key(read)
             if cached is not None:
                 return cached
@@ -862,8 +893,8 @@ class CachedCalls:
         self, args: Sequence[Any], kwargs: Mapping[str, Any], started_at: float
     ) -> Procedure[Just | None]:
         call = yield from self._derive_call(args, kwargs)
-        call = yield from self._repeat_earlier_imports(call)
-        (choice,) = yield from self._variants.choose([call], always=True)
+        call = yield from self._with_lazy_imports_in_key(call)
+        (choice,) = yield from self._variants.choose([call], force_search=True)
         if choice.cached is not None:
             self._count_hit(choice.call, started_at)
         return choice.cached
@@ -945,7 +976,7 @@ class CallLoader:
             lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
             return (yield from self.api.or_recompute(lookup, variants.on_unreadable_result))
 
-        (choice,) = yield from variants.choose([self.call], always=True)
+        (choice,) = yield from variants.choose([self.call], force_search=True)
         self.call = choice.call
         return choice.cached
 
@@ -958,8 +989,10 @@ class CallLoader:
             if cached is not None:
                 return Outcome(cached.value, Status.ALREADY_CACHED)
 
-        def compute(metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            result = yield from self._run_function(lock_state, metadata[0])
+        # `CacheFill` handles batches of calls, so this call is presented as a batch of one.
+        def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
+            (metadata,) = metadata_per_call
+            result = yield from self._run_function(lock_state, metadata)
             return [result]
 
         fill = CacheFill(
@@ -970,11 +1003,11 @@ class CallLoader:
             existing_claims=[self._claim] if self._claim else [],
             mode=self._mode,
         )
-        (outcome,) = yield from fill.run(compute)
+        (outcome,) = yield from fill.run(run_function)
         return outcome
 
     def can_prepare(self) -> Procedure[bool]:
-        # This acts as if without the lock, since the holder's claim would replace a newer result.
+        # Pass no lock, because a lock's holder may overwrite the entry, and so a newer result.
         return CacheFill(self._context, [self.call], LockState(), self._ttl_s).can_prepare()
 
     def _read_if_key_has_changed(self) -> Procedure[Just | None]:
@@ -1032,23 +1065,25 @@ class CallLoader:
         if reason is not None:
             return Outcome(value, Status.NOT_STORED, reason)
 
-        # Collect the files and variables that the function has used, for later hits to check.
+        # Build the trace: the files and variables that the function used, for later hits to check.
         try:
             call_after_run = yield from self._check_inputs_after_run(run)
             (trace,) = yield from run.build_traces(call_after_run, value)
         except TierclusterError as error:
             return self._context.report_not_stored(value, error)
 
-        if self._mode == switches.ON:
+        if self._mode != switches.REFRESH:  # a refresh is meant to recompute
             yield from self._decorated.costly_misses.warn_if_recomputed([call], cost_s)
+
         metadata = metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace)
         return Storable(value, call_after_run, metadata)
 
     def _is_key_still_valid(self, lock_state: LockState) -> bool:
         """Return False if another thread or task has changed an argument since the key was derived.
 
-        A default key is checked after the run anyway. That suffices unless we have waited for the
-        lock, which leaves time for a change to be made before the run and undone during it.
+        A default key is verified after the run anyway, so it needs this extra check only after a
+        wait for the lock. An argument could be changed during that wait, and changed back during
+        the run.
         """
         has_default_key = bool(self.call.group)
         if has_default_key and lock_state.cache_lock is None:

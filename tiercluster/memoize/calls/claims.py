@@ -140,9 +140,10 @@ class Claim:
                 _record_placeholder_versions([self], read, [read.claimed])
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
-        """Claim another key instead; False if that fails, or the old claim was no longer intact.
+        """Reserve another key instead of the current one, and return whether that succeeded.
 
-        The new claim is made before the old one is checked, so no invalidation falls between.
+        It fails if the old key has been invalidated since it was reserved. The new key is reserved
+        before the old one is checked, so that no invalidation can slip in between.
         """
         delete_old_if_unchanged = DeleteOp((self.encoded_key,), self.version)
 
@@ -198,9 +199,10 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
 
 
 def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
-    """Claim each key with a new placeholder, or else by the version of its existing entry.
+    """Reserve each key by adding a placeholder, or else by noting the version of its entry.
 
-    An existing entry may be deleted between those two steps, so they are tried several times.
+    An existing entry may be deleted between those two steps, so they are tried several times. A
+    claim stays in the state REQUESTED until one of them has succeeded.
     """
     for _ in range(CLAIM_TRIES):
         pending = _in_state(State.REQUESTED, claims)
@@ -211,7 +213,9 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         with_existing_entry = _in_state(State.REQUESTED, pending)
         if not with_existing_entry:
             return
+
         if is_exclusive:
+            # The caller has just missed these keys while holding the lock, so it cannot use them.
             yield from _claim_unusable_entries(with_existing_entry)
         else:
             yield from _share_existing_entries(api, with_existing_entry)
@@ -299,59 +303,69 @@ def _record_placeholder_versions(
 
 
 def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Claim keys by noting the versions of their existing entries, for a later compare-and-set."""
+    """Reserve keys by noting the versions of their entries, for a later compare-and-set."""
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
 
-    evicted = []
+    evicted_large_results = []
     for index, claim in enumerate(claims):
         header = peek.heads[index]
         flags = peek.flags[index]
+        version = peek.versions[index]  # 0 if the entry has been deleted meanwhile
 
-        # An evicted large result leaves its manifest behind for a day. If that expired during the
-        # computation, the compare-and-set would fail, so such an entry is handled separately.
-        is_expiring_manifest = is_manifest(header, flags) and not _outlasts_run(peek.ttls[index])
-        if is_expiring_manifest and not (yield from api.exists(claim.key)):
-            evicted.append(claim)
-        elif peek.versions[index]:
-            claim.version = peek.versions[index]
-            claim.is_contended = is_claim(header, flags)
+        # The entry of a large result is only a manifest, which lists its parts. It outlives evicted
+        # parts for a while. If it expired while we compute, our compare-and-set would fail.
+        if is_manifest(header, flags) and not _outlasts_computation(peek.ttls[index]):
+            has_all_parts = yield from api.exists(claim.key)
+            if not has_all_parts:
+                evicted_large_results.append(claim)
+                continue
+
+        if version:
+            claim.version = version
+            claim.is_contended = is_claim(header, flags)  # it is another caller's placeholder
             claim.state = State.SHARED
 
-    if evicted:
-        yield from _claim_unusable_entries(evicted)
+    if evicted_large_results:
+        yield from _claim_unusable_entries(evicted_large_results)
 
 
 def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
-    """Claim keys whose entries have just read as misses, such as results with an invalidated tag.
+    """Reserve keys that hold an entry which we cannot use, such as one with an invalidated tag.
 
-    Such an entry stays in place if possible, because other clients may still be able to use it. But
-    if it could expire during our computation, storing the result by compare-and-set would fail. So
-    our placeholder replaces it.
+    Our result will be stored by compare-and-set on the version of that entry, so the entry has to
+    exist until then. If it may expire earlier, it is replaced with our own placeholder. Otherwise
+    it stays, because other clients may still be able to use it.
     """
     read = GetOp(_keys_of(claims), meta=True)
     yield read
 
-    to_replace = []
+    expiring_soon = []
     for index, claim in enumerate(claims):
         entry = read.found(index)
-        if entry is None:
+        if entry is None:  # deleted meanwhile; the caller tries again
             continue
+
         claim.version = entry.version
-
-        outlasts_placeholder = entry.ttl is None or entry.ttl >= CLAIM_S
-        # Its caller may have lost only the lock, and would then finish before us.
-        is_recent_placeholder = _outlasts_run(entry.ttl) and is_claim(entry.data, entry.flags)
-        if outlasts_placeholder or is_recent_placeholder:
-            claim.state = State.SHARED
+        if _may_stay_in_place(entry.ttl, is_placeholder=is_claim(entry.data, entry.flags)):
+            claim.state = State.SHARED  # reserved by its version, without a placeholder of ours
         else:
-            to_replace.append(claim)
+            expiring_soon.append(claim)
 
-    if to_replace:
-        yield from _write_placeholders(Mode.CAS, to_replace)
+    if expiring_soon:
+        yield from _write_placeholders(Mode.CAS, expiring_soon)
 
 
-def _outlasts_run(ttl_s: float | None) -> bool:
+def _may_stay_in_place(ttl_s: float | None, *, is_placeholder: bool) -> bool:
+    """Return whether an entry with this remaining TTL lasts long enough to reserve its key by."""
+    if is_placeholder:
+        # Another caller is computing, and began before us. Replacing its placeholder would stop it
+        # from storing its result, so less time is enough here.
+        return _outlasts_computation(ttl_s)
+    return ttl_s is None or ttl_s >= CLAIM_S
+
+
+def _outlasts_computation(ttl_s: float | None) -> bool:
     """Return whether an entry with this remaining TTL can be expected to outlast a computation."""
     return ttl_s is None or ttl_s > CLAIM_S / 2
 
@@ -481,7 +495,7 @@ def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove the placeholders by their versions, so that the results of other callers stay."""
+    """Remove the placeholders that reserve these keys, unless a result has replaced them."""
     # If a request was interrupted, find out whether it has stored its placeholder.
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
@@ -492,8 +506,9 @@ def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
                 claim.version = version
                 claim.state = State.OWNED
 
-    # Let the placeholders expire instead of deleting them. A delete can check only one version, and
-    # would make a node whose disk is failing discard the persistent entries on that disk.
+    # Overwrite the placeholders with a TTL of 0 instead of deleting them. Unlike a bulk delete, a
+    # compare-and-set checks the version of each key. Besides, a node whose disk is failing can
+    # honour a delete only by discarding all the persistent entries on that disk.
     owned = _in_state(State.OWNED, claims)
     if owned:
         yield _build_placeholder_write(Mode.CAS, owned, ttl_s=0.0)

@@ -52,7 +52,8 @@ class CostlyMisses:
             return
         self._count_costly_run(calls[0].version)
 
-        # A search takes several requests, so it is rationed unless it is sure to find something.
+        # Searching for the changed input takes several requests. So it is done only now and then,
+        # unless a call is known to have an older result to compare with.
         calls_with_old_results = [call for call in calls if call.has_unusable_results]
         if not calls_with_old_results and not self._is_search_due():
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -12,7 +12,7 @@ from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
+from tiercluster.memoize.catalog.catalog import Catalog, RelatedRecords, shorten_digests
 from tiercluster.memoize.catalog.records import Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason
 from tiercluster.memoize.catalog.versions import python_release_of
@@ -148,6 +148,7 @@ class Explainer:
             if encoded_key != self._api.space.encode_key(call.key):
                 self._keys.scheme.searches_all_variants = True
 
+            # Upgraded libraries and changed secrets ("advisories") cause a warning, but no miss.
             trace = unpack_trace(entry.metadata.trace) or Trace()
             changed = self._keys.advisories.find_changed(trace.advisories, call)
             return Hit(self._api.space.text(encoded_key), changed)
@@ -180,15 +181,17 @@ class Explainer:
         if changed_inputs:
             return False
 
+        # Only a pickle is likely to fail to load, so other results need not be downloaded.
         may_be_pickled = isinstance(self._api.values, ResultCodec)
         if not may_be_pickled:
             return True
 
         try:
-            # Only a pickle is likely to fail to load, so other large results are not downloaded.
             is_large = entry.flags == MANIFEST
-            if is_large and read_manifest(entry.data).flags != SIGNED:
-                return True
+            if is_large:
+                is_pickle = read_manifest(entry.data).flags == SIGNED  # pickles are always signed
+                if not is_pickle:
+                    return True
             loaded = yield from self._api.lookup(encoded_key)
         except SerializationError:
             return False
@@ -229,13 +232,16 @@ class Explainer:
         if not_stored_reason:
             return self.explanation("not stored", not_stored_reason)
 
+        # A result may be stored, but outdated by a change of a file or variable that it read.
         changed = yield from self._find_fewest_changed_inputs(call, entries.values())
         if changed:
             return self.explanation("changed", listed(changed), changed)
 
+        # Otherwise, consult the records that the catalog keeps of earlier results.
         explanation = yield from self._explain_from_records(call)
         if entries or explanation.reason in ("invalidated", "expired"):
             return explanation
+
         # The other reasons are inferred from finding nothing, which an outage would also explain.
         return (yield from self._prefer_outage(explanation))
 
@@ -277,6 +283,7 @@ class Explainer:
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
+        # `filter_valid` checks many values at once, by position. Here there is only one.
         has_valid_tags = yield from self._api.tags.filter_valid(
             {0: record.tokens}, self._api.new_deadline()
         )
@@ -306,25 +313,43 @@ class Explainer:
         A result is costly if it took at least ``min_cost_s``. The list is empty if there was no
         such result, or if it has merely expired, or was evicted or invalidated.
         """
-        related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
-        if all(record.cost_s < min_cost_s for record in related.records):
-            return []
-        entries = yield from self._read_stored_results(call)
-
-        # If a result is stored despite an invalidation, it was computed afterwards.
-        was_invalidated = related.is_invalidated and not entries
-        had_result = any(record.key == encode_key(call.key) for record in related.records)
-        has_vanished = had_result and self._api.space.encode_key(call.key) not in entries
-        if was_invalidated or has_vanished:
+        # The catalog keeps a record of each earlier result, even after the result itself is gone.
+        history = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
+        had_costly_result = any(record.cost_s >= min_cost_s for record in history.records)
+        if not had_costly_result:
             return []
 
-        if entries:
-            changed = yield from self._find_fewest_changed_inputs(call, entries.values())
-            # If nothing differs now, the run has just restored an output file that had changed.
-            return changed or _output_files_of(entries.values())
+        stored_results = yield from self._read_stored_results(call)
+        if self._was_result_removed(call, history, stored_results):
+            return []
 
-        changed = yield from self._compare_with_most_similar(call, related.records)
+        # If the key still has results, the change is in a file or variable that they have read.
+        if stored_results:
+            return (yield from self._find_why_outdated(call, stored_results.values()))
+
+        # Otherwise the key itself has changed, because of the code, a global or a file in it.
+        changed = yield from self._compare_with_most_similar(call, history.records)
         return _without_kind(SymbolKind.ARGUMENT, changed)
+
+    def _was_result_removed(
+        self, call: Call, history: RelatedRecords, stored_results: Mapping[bytes, Envelope]
+    ) -> bool:
+        """Return whether a call has missed because of an invalidation, an eviction or its TTL."""
+        # If a result is stored despite an invalidation, it was computed afterwards.
+        if history.is_invalidated and not stored_results:
+            return True
+
+        had_result = any(record.key == encode_key(call.key) for record in history.records)
+        still_has_result = self._api.space.encode_key(call.key) in stored_results
+        return had_result and not still_has_result
+
+    def _find_why_outdated(self, call: Call, entries: Collection[Envelope]) -> Procedure[list[str]]:
+        """Name the inputs that made these stored results unusable, after the function ran again."""
+        changed = yield from self._find_fewest_changed_inputs(call, entries)
+        if changed:
+            return changed
+        # Nothing differs now, so the new run must have restored an output file that had changed.
+        return _output_files_of(entries)
 
     def _compare_with_most_similar(
         self, call: Call, records: Sequence[Record]

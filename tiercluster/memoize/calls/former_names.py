@@ -79,7 +79,11 @@ class FormerNames:
         return self._names_owned_by_this_copy(entries)
 
     def revoke_other_copies(self) -> Procedure[list[Home]]:
-        """Stop other copies of the script from using their former names, by deleting their tokens.
+        """Stop other copies of the script from using results that they stored under former names.
+
+        An invalidation cannot find those results, because it does not know the other copies' former
+        names. Instead it deletes each copy's token, the random value that proves that a name was
+        its own.
 
         Returns:
             The former names of this copy, whose results the caller must invalidate itself.
@@ -90,7 +94,8 @@ class FormerNames:
         with self.revoking_on_failure():
             entries = yield from self._read_ownership()
 
-            # An entry may only seem absent because its tier is down. It must not come back later.
+            # An entry may only seem absent because its tier is down. Delete it all the same, or it
+            # could come back and revive a name whose results we have not invalidated.
             absent_keys = [key for key, data in entries.items() if data is None]
             if absent_keys:
                 yield DeleteOp(absent_keys)
@@ -158,7 +163,12 @@ class FormerNames:
         return [name for name, key in self._former_owner_keys.items() if entries[key] == token]
 
     def _register_current_name(self, entries: _Entries) -> Procedure[None]:
-        """Make this copy the owner of the current name, or mark it shared if another copy is."""
+        """Record that this copy of the script stores results under the project's current name.
+
+        If the project is renamed later, the copy may go on using those results, but only if no
+        other copy has used the same name. So the name is marked as shared once a second copy turns
+        up.
+        """
         owner_key = self._current_owner_key
         owner = entries[owner_key]
         if owner == _SHARED:

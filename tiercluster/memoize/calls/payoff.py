@@ -110,9 +110,10 @@ class Payoff:
         return self.is_bypass_forbidden or self._waited_s > self._computed_s
 
     def extend_streak(self, check: Check) -> list[Check]:
-        """Track consecutive slow checks, and return them once there are enough to judge.
+        """Record how long a call took to hash its inputs, and collect consecutive slow calls.
 
-        Until then, return an empty list.
+        Returns:
+            The collected calls once there are enough to judge, and until then an empty list.
         """
         if self.state is State.BYPASSED:
             return []
@@ -121,7 +122,8 @@ class Payoff:
             self.was_last_check_slow = False
             self._streak = []
         elif not self.was_last_check_slow:
-            # The first slow check is left out: it may have hashed a value that is now remembered.
+            # The first slow call is not counted. It may have hashed a large value whose hash is
+            # now remembered, so that later calls will be quick.
             self.was_last_check_slow = True
             self._first_slow_check_ended_at = check.ended_at
             self._streak = []
@@ -151,20 +153,31 @@ class Payoff:
         return self._left_until_warning_s <= 0
 
     def judge_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
-        """Update the state from consecutive calls whose checks each took at least ``check_s``."""
+        """Decide from several consecutive calls whether caching is wasting time.
+
+        A hit saves the function's run time, but still has to check (hash) the inputs. If the run
+        is hardly slower than that check, the time for these calls' checks counts as wasted.
+
+        Args:
+            check_s: The shortest time that any of the calls took to check its inputs.
+            runs: The function's run time for each of the calls.
+        """
         if self.state is State.BYPASSED:
             return
         self.check_s = check_s
         self.run_s = max(run.seconds for run in runs)
 
-        # A hit skips the run, but still has to check the inputs.
+        # A miss costs extra checks, so hits must save a fair part of a check to make up for it.
         saved_by_hit_s = self.run_s - check_s
-        worthwhile_saving_s = min(MIN_SAVED_CHECKS * check_s, COSTLY_S)
-        if saved_by_hit_s < worthwhile_saving_s:
-            self._wasted_s += check_s * len(runs)
-        else:
+        is_worth_caching = (
+            saved_by_hit_s >= MIN_SAVED_CHECKS * check_s or saved_by_hit_s >= COSTLY_S
+        )
+        if is_worth_caching:
             self._wasted_s = 0.0
+        else:
+            self._wasted_s += check_s * len(runs)
 
+        # This compares the wasted time with the threshold, and sets `state` accordingly.
         self.record_runs(runs)
 
     def record_runs(self, runs: Sequence[RunTime]) -> None:
@@ -199,21 +212,30 @@ class Payoff:
             self.state = State.LOSING_TIME
 
     def record_uncached_run(self, run: RunTime) -> bool:
-        """Go back to caching if this run was slow or has waited.
+        """Go back to caching if a run without the cache shows that skipping it was a mistake.
+
+        Each mistake raises `threshold_s`, the time that caching must waste before it is turned off
+        again. This is an exponential backoff, which keeps the decision from flipping to and fro.
 
         Returns:
             Whether the run was costly, meaning that a hit would have saved at least `COSTLY_S`.
         """
         missed_saving_s = run.seconds - self.check_s
         is_costly = missed_saving_s >= COSTLY_S
-        is_slower_than_caching = run.seconds > CHECKS_PER_MISS * self.check_s
+        caching_overhead_s = CHECKS_PER_MISS * self.check_s  # inputs are hashed before and after
 
-        if is_costly or is_slower_than_caching or run.has_waited:
-            self._wasted_s = 0.0
-            # Raising the threshold ends the bypass, so of many threads only the first does this.
-            if self.state is State.BYPASSED:
-                self.raise_threshold(BACKOFF_FACTOR * max(self.threshold_s, run.seconds))
+        # A run that mostly waited may have called a paid service, however quick it was.
+        if is_costly or run.seconds > caching_overhead_s or run.has_waited:
+            self._resume_caching(run)
 
+        # Risk another such run only once caching has wasted many times what this one has cost.
         if is_costly:
             self.raise_threshold(COSTLY_RUN_FACTOR * missed_saving_s)
         return is_costly
+
+    def _resume_caching(self, run: RunTime) -> None:
+        """End a bypass, and back off. If many threads report a slow run, only the first does."""
+        self._wasted_s = 0.0
+        if self.state is State.BYPASSED:
+            # With no wasted time left, `raise_threshold` sets the state to SAVING_TIME.
+            self.raise_threshold(BACKOFF_FACTOR * max(self.threshold_s, run.seconds))

@@ -194,16 +194,19 @@ def _definitions_named_by(texts: Iterable[str], module_name: str) -> set[Definit
 def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     """Record that code was requested, unless by an import statement or by tiercluster itself."""
     requester = _find_requesting_frame(frame)
-    is_import_statement = requester.f_code.co_code[requester.f_lasti] == _IMPORT_STATEMENT_OPCODE
-    if is_import_statement or find_caller(requester) is None:
+    current_opcode = requester.f_code.co_code[requester.f_lasti]
+    if current_opcode == _IMPORT_STATEMENT_OPCODE or find_caller(requester) is None:
         return
+
+    # If a library has loaded the plugin, it may keep it for all functions that use that library.
+    # This does not apply to a module that the program imported itself. Otherwise, one use of
+    # `torch.compile` would make all users of PyTorch depend on the compiled model's module.
+    library_may_keep_it = _was_loaded_by_run(plugin)
 
     for watch in watches_of_file(str(plugin)):
         _plugins_by_watch.setdefault(watch, set()).add(plugin)
-        watch.read_listener = _import_time_reads
-        # A module that the program imported itself is not remembered for the library. Otherwise,
-        # one use of `torch.compile` would make all users of PyTorch depend on the model's module.
-        _plugins_of_earlier_runs.remember(requester, plugin, for_library=_was_loaded_by_run(plugin))
+        watch.read_listener = _import_time_reads  # to see what the plugin reads as it loads
+        _plugins_of_earlier_runs.remember(requester, plugin, for_library=library_may_keep_it)
 
 
 def _find_requesting_frame(frame: FrameType) -> FrameType:
@@ -249,16 +252,18 @@ class PluginInputs:
             return call
 
         strings = collect_call_strings(self._keys.settings.function, call, items)
-        if not (call.computed_imports or _may_bring_new_code(plugins, strings)):
+        may_run_code_outside_key = call.computed_imports or _may_bring_new_code(plugins, strings)
+        if not may_run_code_outside_key:
             # The script is left out, since it holds the whole program and is edited most often.
-            self._record_source_files(_paths_of(plugins) - _script_files())
+            source_files = _paths_of(plugins) - _script_files()
+            self._record_source_files(source_files)
             return call
 
         # We cannot tell which modules a plugin will use, so the result depends on all loaded ones.
         plugins |= self._find_plugins_in_script(strings)
-        namespaces = _find_loaded_code(plugins, call)
-        self._record_loaded_code(call, plugins, namespaces)
-        return self._follow_plugin_code(call, namespaces, strings)
+        globals_by_module = _find_loaded_code(plugins, call)
+        self._record_loaded_code(call, plugins, globals_by_module)
+        return self._follow_plugin_code(call, globals_by_module, strings)
 
     def _find_plugins(self, call: Call) -> set[Plugin]:
         """Return the plugins that this run requested, or that earlier runs of its code did."""
@@ -314,25 +319,20 @@ class PluginInputs:
     ) -> Call:
         """Record the globals that plugins read, and return the call extended by the plugins' code.
 
-        A global matters wherever a plugin reads it. A data file matters only if it is named in a
-        function that the call mentions, since another function may write one after each call.
+        The caller searches the returned call for the names of data files. So it gets only the
+        plugins' functions that the call mentions: another function may name a file that it writes
+        after each call, which would make every call a miss.
         """
         requested = self._find_requested(namespaces, strings)
-        plugins = requested | {
-            plugin
-            for plugin in namespaces
-            if isinstance(plugin, Definition) or _was_loaded_by_run(plugin)
-        }
-        words_in_strings = re.split(r"\W", " ".join(strings.all_strings))
-        words = {*strings.identifiers, *words_in_strings}
+        all_plugins = requested | {plugin for plugin in namespaces if _is_certainly_plugin(plugin)}
+        mentioned_names = _names_mentioned_in(strings)
 
-        whole_modules = self._analyze(plugins, namespaces, words, with_source=True)
-        if any(script_of(function) for function in whole_modules.definitions.functions):
-            self._record_source_files(_script_files())  # A plugin calls back into the script.
-        warnings = self._record_globals(call, whole_modules)
-        self.caveats += self._keys.settings.filter_warnings(warnings)
+        # A global matters wherever a plugin reads it, so this looks at the whole modules.
+        whole_modules = self._analyze(all_plugins, namespaces, mentioned_names, with_source=True)
+        self._record_inputs_of_modules(call, whole_modules)
 
-        mentioned_code = self._analyze(requested or plugins, namespaces, words, with_source=False)
+        likely_used = requested or all_plugins
+        mentioned_code = self._analyze(likely_used, namespaces, mentioned_names, with_source=False)
 
         # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
         helpers = mentioned_code.definitions.memoized_helpers.keys()
@@ -341,6 +341,15 @@ class PluginInputs:
         extended_call = copy(call)
         extended_call.reaches = [*call.reaches, mentioned_code]
         return extended_call
+
+    def _record_inputs_of_modules(self, call: Call, plugin_code: Reach) -> None:
+        """Record the globals that plugins read, and the main script if they call into it."""
+        calls_into_script = any(script_of(func) for func in plugin_code.definitions.functions)
+        if calls_into_script:
+            self._record_source_files(_script_files())
+
+        warnings = self._record_globals(call, plugin_code)
+        self.caveats += self._keys.settings.filter_warnings(warnings)
 
     def _find_requested(self, loaded_code: Iterable[Plugin], strings: CallStrings) -> set[Plugin]:
         """Return the loaded code that this run requested, or that one of its strings names.
@@ -387,16 +396,20 @@ class PluginInputs:
         """
         yield from plugin_code.warnings.general
 
-        all_code = [*call.reaches, plugin_code]
-        for found in _globals_read_by(plugin_code):
-            may_have_changed = any(found.name in reach.writes.altered_globals for reach in all_code)
-            is_in_key = any(found.symbol in reach.symbols for reach in call.reaches)
+        code_in_key = call.reaches
+        all_code = [*code_in_key, plugin_code]
+        for variable in _globals_read_by(plugin_code):
+            may_have_changed = any(
+                variable.name in code.writes.altered_globals for code in all_code
+            )
+            is_in_key = any(variable.symbol in code.symbols for code in code_in_key)
+
             if not may_have_changed:
-                digest = self._keys.code.hash_global(found.qualified_name)
-                self._watch.globals[found.qualified_name] = [digest]
+                digest = self._keys.code.hash_global(variable.qualified_name)
+                self._watch.globals[variable.qualified_name] = [digest]
             elif not is_in_key:
                 remedy = "List its inputs in depends_on="
-                yield Caveat(UNNOTICED, f"the {found.symbol}", remedy, found.qualified_name)
+                yield Caveat(UNNOTICED, f"the {variable.symbol}", remedy, variable.qualified_name)
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
@@ -418,6 +431,17 @@ def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool
         or _was_loaded_by_run(plugin)
         for plugin in plugins
     )
+
+
+def _is_certainly_plugin(code: Plugin) -> bool:
+    """Return False for a module that the program has merely imported in the ordinary way."""
+    return isinstance(code, Definition) or _was_loaded_by_run(code)
+
+
+def _names_mentioned_in(strings: CallStrings) -> set[str]:
+    """Return the identifiers in a call's code, and the words in its strings."""
+    words_in_strings = re.split(r"\W", " ".join(strings.all_strings))
+    return {*strings.identifiers, *words_in_strings}
 
 
 def _dotted_strings(strings: CallStrings) -> set[str]:
@@ -520,12 +544,13 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
         qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name
         module, attribute_names = split_at_loaded_module(qualified_name)
 
-        # At a hit, a module that a run has loaded is missing, so only its source can be checked.
+        # A hit does not run the function, so a module that only the run loads will not be there.
+        # Its globals cannot be looked up then, and its source file has to stand in for them.
         path = file_of(globals_in(module))
         if not path or _was_loaded_by_run(ModuleFile(path)):
             continue
 
-        # Methods are covered by their source, too. A run changes the caches that they hold.
+        # Methods are skipped: their source is checked anyway, and they may hold changing caches.
         value = static_attribute(module, attribute_names)
         is_method = is_in_class and hasattr(type(value), "__get__")
         if not is_method:
@@ -662,9 +687,9 @@ def _load_time_ns(path: str, namespace: Namespace) -> int:
         # Importing an edited module rewrites its bytecode file.
         time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
     elif namespace.get("__name__") == SCRIPT and earlier is None:
-        time_ns = _PROCESS_START_NS
+        time_ns = _PROCESS_START_NS  # The main script was read when the process began.
     else:
-        time_ns = time.time_ns()
+        time_ns = time.time_ns()  # There is no evidence, so assume that the code is up to date.
 
     _load_times.put(path, _LoadTime(identity, time_ns))
     return time_ns

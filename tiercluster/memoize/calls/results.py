@@ -219,14 +219,16 @@ class CacheFill:
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
 
         claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
+        can_use_other_keys = self._is_miss and self._context.keys.scheme.has_variants
+
         for index in claimed_indexes:
             claim = self._claims[index]
-            call = self._calls[index]
             if holds_lock or claim.is_owned:
+                # If the reserved entry were evicted during the run, we could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
-            elif claim.is_contended and self._is_miss and self._context.keys.scheme.has_variants:
+            elif claim.is_contended and can_use_other_keys:
                 # Another caller is computing under this key, so our result may need another one.
-                self._backup_claims[index] = Claim(self._api, call.key)
+                self._backup_claims[index] = Claim(self._api, self._calls[index].key)
         return claimed_indexes
 
     # --- keys that another caller has claimed -----------------------------------------------------
@@ -241,8 +243,15 @@ class CacheFill:
         invalidation during the run applies to it, too.
         """
         yield from claims.take_free_variants(self._api, list(self._backup_claims.values()))
-        results = list((yield from computation))
+        results = yield from computation
+        results = yield from self._move_to_backup_keys(results)
 
+        unused_backups = list(self._backup_claims.values())
+        yield from claims.withdraw(unused_backups)
+        return results
+
+    def _move_to_backup_keys(self, results: RunResults) -> Procedure[RunResults]:
+        """Give its backup key to each result that cannot share a key with another caller."""
         movable: dict[int, Storable] = {}
         for index, backup in self._backup_claims.items():
             result = results[index]
@@ -251,19 +260,18 @@ class CacheFill:
 
         # If the cluster cannot tell which results need their backup keys, they all use them.
         to_move = movable
-        duplicates = set[int]()
+        already_cached = set[int]()
         with suppress(TierclusterError):
             to_move = yield from self._select_needing_backup(movable)
-            duplicates = yield from self._find_already_cached(to_move)
+            already_cached = yield from self._find_already_cached(to_move)
 
+        updated_results = list(results)
         for index, result in to_move.items():
-            if index in duplicates:
-                results[index] = Outcome(result.value, Status.SUPERSEDED)
+            if index in already_cached:  # the other caller's result is good for us, too
+                updated_results[index] = Outcome(result.value, Status.SUPERSEDED)
             else:
-                results[index] = self._switch_to_backup_claim(index, result)
-
-        yield from claims.withdraw(list(self._backup_claims.values()))  # those that stayed unused
-        return results
+                updated_results[index] = self._switch_to_backup_claim(index, result)
+        return updated_results
 
     def _select_needing_backup(
         self, results: dict[int, Storable]
@@ -292,7 +300,7 @@ class CacheFill:
     def _find_already_cached(self, results: dict[int, Storable]) -> Procedure[set[int]]:
         """Return the indexes of the calls for which another caller has stored a usable result."""
         calls = [result.call for result in results.values()]
-        choices = yield from self._context.variants.choose(calls, always=True)
+        choices = yield from self._context.variants.choose(calls, force_search=True)
         return {index for index, choice in zip(results, choices, strict=True) if choice.cached}
 
     def _switch_to_backup_claim(self, index: int, result: Storable) -> Storable:
@@ -346,31 +354,37 @@ class CacheFill:
         Returns:
             The call with the variant chosen under the new key; None if the claim has failed.
         """
-        (choice,) = yield from self._context.variants.choose([changed_call], always=self._is_miss)
+        (choice,) = yield from self._context.variants.choose(
+            [changed_call], force_search=self._is_miss
+        )
         is_exclusive = self._lock_state.is_exclusive
         has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
         return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> _Encoded:
-        """Serialize a result, together with the list of inputs that a later hit must check."""
+        """Serialize a result, with its trace: the list of inputs that a later hit must check."""
         input_checker = self._context.keys.scheme.input_checker
         encoded_key = self._claims[index].encoded_key
-        buffers, pickle_inputs, finish = draft_of(self._api.values, result.value, encoded_key)
+        buffers, pickle_inputs, finish_payload = draft_of(
+            self._api.values, result.value, encoded_key
+        )
 
-        # Serializing can reveal more that the result depends on, such as the classes in a pickle.
+        # A hit also needs the libraries whose objects were pickled, and the same mocks in place.
         trace = result.metadata.trace
         extra_inputs = (*pickle_inputs, *self._test_doubles)
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)
+
         # A result with a path into this copy of the project would be wrong in another copy.
         if contains_path(self._checkout_paths, result.value, buffers):
             trace = input_checker.tie_to_checkout(trace)
 
+        # Readers open the files that a trace names, so they must be able to tell who wrote it.
         metadata = result.metadata
         if trace:
             metadata = metadata._replace(trace=self._context.trust.sign(result.call, trace))
 
-        payload, payload_flags = finish(metadata.trace)
+        payload, payload_flags = finish_payload(metadata.trace)
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
@@ -417,6 +431,7 @@ class CacheFill:
             outcomes = self._handle_failed_store(error, writer, encoded_results, writes)
         yield from writer.record_stored(writes)
 
+        # The store has answered for the remaining results. It refuses one if the key has changed.
         for encoded in encoded_results:
             if encoded.call_index not in outcomes:
                 is_stored = self._claims[encoded.call_index].state is State.STORED
@@ -464,20 +479,29 @@ class _Writer(NamedTuple):
     ttl_s: float | None
 
     def store(self, writes: Sequence[_Write]) -> Procedure[None]:
-        """Store the results of one request, as `claims.store` does."""
-        # A persistent result would be useless after a restart if the tokens of its tags were lost.
-        tokens_to_persist = {
-            token: None
+        """Store the results of one request, each only if its key is still reserved for it."""
+        yield from self._persist_tag_tokens(writes)
+
+        entries = [write.entry for write in writes]
+        cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
+        yield from claims.store(self.api, entries, self.ttl_s, cost_s)
+
+    def _persist_tag_tokens(self, writes: Sequence[_Write]) -> Procedure[None]:
+        """Make the tags of persistent results survive a restart, like the results themselves.
+
+        Each tag has a random token in the cache, and a result is valid only while the tokens of
+        its tags are unchanged. So losing a token would invalidate the result.
+        """
+        tokens = [
+            token
             for write in writes
             if write.entry.flags & PERSISTENT and not write.metadata.has_persistent_tokens
             for token in write.metadata.tokens
-        }
-        if tokens_to_persist:
-            metadata = Metadata(tuple(tokens_to_persist), is_optional=True)
+        ]
+        if tokens:
+            distinct_tokens = tuple(dict.fromkeys(tokens))
+            metadata = Metadata(distinct_tokens, is_optional=True)
             yield from self.api.persist_tokens(PERSISTENT, metadata)
-
-        entries = [write.entry for write in writes]
-        yield from claims.store(self.api, entries, self.ttl_s, writes[0].metadata.cost_s)
 
     def record_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
@@ -499,6 +523,7 @@ class _Writer(NamedTuple):
         if not (is_in_outage and is_worth_keeping and breaker.has_room(write.record.size_bytes)):
             return False
 
+        # The data may share memory with the result, which the user is free to change.
         try:
             entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
         except MemoryError:

@@ -166,7 +166,11 @@ def _labels_of_inputs(items: Sequence[Any], split_arguments: Sequence[Any]) -> I
 
 
 def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
-    """Decide whether an index of integers holds ids, or just the positions in the batch."""
+    """Return True if a pandas index of integers holds ids, and False if it only numbers the rows.
+
+    Raises:
+        Unsplittable: It could be either, like an unnamed ``[3, 7]`` or a named ``[0, 1]``.
+    """
     is_named = result.index.name is not None
     counts_from_zero = result.index.tolist() == list(range(len(items)))
 

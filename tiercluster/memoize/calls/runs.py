@@ -185,14 +185,22 @@ class DefaultKeyRun:
     # --- checking the key -----------------------------------------------------------------------
 
     def check_inputs(self) -> Procedure[Call]:
-        """Verify that the arguments, code, variables and files in the key have not changed."""
+        """Verify that the arguments, code, variables and files in the key have not changed.
+
+        Returns:
+            The call to store the result under. Its key differs if the run has created files in it.
+
+        Raises:
+            SerializationError: An input has changed, or could not be observed throughout the run.
+        """
         if self._watch.interruption is not None:
             raise SerializationError(
                 f"{self._watch.interruption} while it was running, so its inputs are unknown"
             )
         self._watch.has_workers = self._workers.have_workers_existed()
 
-        # Checking the inputs again takes about as long as deriving the key did.
+        # Hashing the inputs again takes as long as the first time. If that was slow, let other
+        # tasks run first.
         if self._call.check_s > NOTICEABLE_CHECK_S:
             yield from yield_to_event_loop()
 
@@ -217,13 +225,15 @@ class DefaultKeyRun:
         The key covers only loaded modules. A module also runs if its import fails halfway, or if a
         worker process imports it.
         """
-        for reach in call.reaches:
-            attempted = reach.imports.modules & self._watch.imports
-            if attempted:
-                _check_all_loaded(attempted, problem="it has failed to import")
+        for reachable_code in call.reaches:
+            imports_in_code = reachable_code.imports
+            attempted_imports = imports_in_code.modules & self._watch.imports
+
+            if attempted_imports:
+                _check_all_loaded(attempted_imports, problem="it has failed to import")
             elif self._watch.has_workers:
                 _check_all_loaded(
-                    reach.imports.possibly_in_workers, problem="a worker may have imported"
+                    imports_in_code.possibly_in_workers, problem="a worker may have imported"
                 )
 
     def record_imports(
@@ -262,7 +272,10 @@ class DefaultKeyRun:
     def build_traces(
         self, call: Call, result: Any, items: Sequence[Any] = ()
     ) -> Procedure[list[bytes]]:
-        """Collect the inputs and warnings of the run, and serialize them for each result."""
+        """Return the serialized trace for each result: the inputs and warnings to store with it.
+
+        A single call has one result, and a batch has one for each of its ``items``.
+        """
         self._caveats += self._find_caveats(call)
         checker = self._scheme.input_checker_for(call)
 
@@ -273,9 +286,9 @@ class DefaultKeyRun:
             self._caveats += check_memos(self._settings, call, guessed={}, seen={})
         self._keys.caveats.add(*self._caveats)
 
-        # Library versions and secrets are stored, too. A change of those causes only a warning.
-        inherited = list(self._watch.advisories)
-        advisories = self._keys.advisories.collect(call, inputs.secrets, inherited)
+        # "Advisories" are library versions and secrets, whose change causes a warning but no miss.
+        from_nested_calls = list(self._watch.advisories)
+        advisories = self._keys.advisories.collect(call, inputs.secrets, from_nested_calls)
         if advisories:
             self._keys.advisories.report_to_callers(advisories)
 
@@ -301,7 +314,8 @@ class DefaultKeyRun:
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         per_result = yield FileWork(partial(recording.collect_inputs, result, items))
 
-        # Now that the inputs are known, check again for helpers that have cached outdated values.
+        # A helper under `functools.cache` may have returned a value from before one of these
+        # inputs changed. Now that the inputs are known, that can be checked.
         states = recording.states()
         self._caveats += check_memos(
             self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
@@ -416,19 +430,19 @@ def _check_all_loaded(modules: set[str], problem: str) -> None:
 
 def _find_unseeded_generators(call: Call) -> list[str]:
     """Return the global random generators that a call's code draws from, and does not seed."""
-    draws = [draw for reach in call.reaches for draw in reach.random_use.draws]
+    reachable_code = call.reaches  # the cached function, and all the code that it may call
+    draws = [draw for code in reachable_code for draw in code.random_use.draws]
     if not draws:
         return []
 
-    # The key covers all methods of a class, but those that are never mentioned are not called.
-    mentioned_names = {name for reach in call.reaches for name in reach.names.possible_attributes}
-    cached_function = call.reaches[0].origin.root
+    # Reachable code includes all methods of a class, but a method that is never mentioned by name
+    # does not run, and so draws nothing.
+    mentioned_names = {name for code in reachable_code for name in code.names.possible_attributes}
+    cached_function = reachable_code[0].origin.root
     mentioned_names.add(getattr(cached_function, "__name__", ""))
+    used = {generator for generator, function in draws if may_run(function, mentioned_names)}
 
-    used = {generator for generator, code in draws if may_run(code, mentioned_names)}
-    seeded = {
-        generator for reach in call.reaches for generator in reach.random_use.seeded_generators
-    }
+    seeded = {name for code in reachable_code for name in code.random_use.seeded_generators}
     return sorted(used - seeded)
 
 

@@ -147,8 +147,8 @@ class LockState:
     ) -> Procedure[list[Metadata] | None]:
         """Return the metadata for each value: ``base``, plus the current tokens of its tags.
 
-        A tag's token changes when the tag is invalidated. If the tokens cannot be read, this
-        returns None, and the values cannot be cached.
+        A tag's token is a random value that changes when the tag is invalidated. If the tokens
+        cannot be read, this returns None, and the values cannot be cached.
         """
         if not any(tags_per_value):
             return [base] * len(tags_per_value)
@@ -460,7 +460,8 @@ class SingleFlight:
                 self._has_stopped_waiting = True
             return None
 
-        # The longer we have waited, the costlier the function is, and the more retrying is worth.
+        # The cluster has answered, so reset the allowance for failures. It grows with our wait,
+        # because a long wait shows that computing the value ourselves would be costly.
         waited_s = monotonic() - self._started_at
         self._retry_period_s = min(RETRY_PERIOD_PER_WAIT * waited_s, MAX_RETRY_PERIOD_S)
         self._retry_deadline = None
@@ -479,6 +480,7 @@ class SingleFlight:
         if cached is not None:
             return cached
 
+        # A holder that fails leaves a marker entry. An absent entry has the version 0.
         lock_key = lock_name(self._api, self._encoded_key)
         marker_key = _failure_marker_name(self._api, self._encoded_key, self._lock_version)
         peek = PeekOp((lock_key, marker_key))
@@ -486,9 +488,9 @@ class SingleFlight:
         self._lock_version, marker_version = peek.versions
         self._warn_if_overdue(lock_ttl_s=peek.ttls[0])
 
-        # Waiting for a function that has called us, directly or not, would be a deadlock.
         has_holder_failed = marker_version > 0
-        if has_holder_failed or _is_held_by_enclosing_call(lock_key):
+        would_deadlock = _is_held_by_enclosing_call(lock_key)  # the holder is waiting for us
+        if has_holder_failed or would_deadlock:
             self._has_stopped_waiting = True
         return None
 
@@ -548,9 +550,10 @@ class SingleFlight:
             yield from self._release(cache_lock, leave_failure_marker=has_function_failed)
             raise
 
-        if _must_stay_locked(cache_lock, outcome):
+        if _must_stay_locked(cache_lock, outcome):  # until the value is stored after an outage
             cache_lock.let_expire()
         else:
+            # A failure marker tells the waiting callers not to expect a value, and to compute.
             yield from self._release(cache_lock, leave_failure_marker=not is_cacheable)
         return outcome
 

@@ -49,6 +49,11 @@ class StoredVariant(NamedTuple):
         return unpack_trace(self.entry.metadata.trace) or Trace()
 
     @property
+    def checkout(self) -> bytes:
+        """The hash that identifies the copy of the project in which the result was computed."""
+        return self.trace.place
+
+    @property
     def is_large_and_cheap(self) -> bool:
         """Whether the result is large but was quick to compute, and so is not worth its room."""
         if self.entry.flags != MANIFEST or self.entry.metadata.cost_s >= LONG_RUN_S:
@@ -151,7 +156,8 @@ class Variants:
         self._has_tried_detection = True
 
         step = len(missed_calls) // MAX_SAMPLED_CALLS + 1
-        first_keys = self._api.space.encode_keys([call.key for call in missed_calls[::step]])
+        sampled_calls = missed_calls[::step]
+        first_keys = self._api.space.encode_keys([call.key for call in sampled_calls])
         other_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
 
         with suppress(TierclusterError):
@@ -160,14 +166,17 @@ class Variants:
             if any(peek.versions):  # an absent key has version 0
                 scheme.searches_all_variants = True
 
-    def choose(self, calls: Sequence[Call], *, always: bool = False) -> Procedure[list[Choice]]:
+    def choose(
+        self, calls: Sequence[Call], *, force_search: bool = False
+    ) -> Procedure[list[Choice]]:
         """Find a variant with a usable result for each call, or else one to store a result in.
 
-        Unless ``always`` is set, nothing is read until the function has met an unusable result. A
-        call keeps its variant if nothing is read, or if the read fails.
+        Most functions have only one result for each call. So to save a request, the variants are
+        read only if ``force_search`` is set, or once this function is known to have several. A call
+        keeps its current key if nothing is read, or if the read fails.
         """
-        should_search = self._scheme.has_variants and (always or self._scheme.searches_all_variants)
-        if not should_search:
+        should_search = force_search or self._scheme.searches_all_variants
+        if not (should_search and self._scheme.has_variants):
             return [Choice(call) for call in calls]
 
         choices: list[Choice] = []
@@ -211,6 +220,7 @@ class Variants:
             if cached is not None:
                 return Choice(self._scheme.in_variant(call, number), cached)
 
+        # No variant is usable, so the caller will compute a new result.
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
         call.has_unusable_results = bool(stored)
@@ -230,23 +240,31 @@ def _variant_for_new_result(stored: Mapping[int, StoredVariant], our_checkout: b
         stored: The call's stored variants by their numbers, oldest first.
         our_checkout: The hash that identifies this copy of the user's project.
     """
-    checkouts = {number: variant.trace.place for number, variant in stored.items()}
-
     # Rather than take more room, replace a large result of ours that is quick to recompute.
     for number, variant in stored.items():
-        if checkouts[number] == our_checkout and variant.is_large_and_cheap:
+        if variant.checkout == our_checkout and variant.is_large_and_cheap:
             return number
 
     for number in range(MAX_VARIANTS):
         if number not in stored:
             return number
 
-    # Replace the oldest result of the checkout that has the most, counting the new one. So a
-    # checkout whose file changes daily replaces its own results, and not those of colleagues.
-    result_counts = Counter([our_checkout, *checkouts.values()])
+    return _variant_to_evict(stored, our_checkout)
+
+
+def _variant_to_evict(stored: Mapping[int, StoredVariant], our_checkout: bytes) -> int:
+    """Return the oldest variant of the checkout (copy of the project) that has the most results.
+
+    So if one user's input file changes daily, they replace their own results and not those of
+    their colleagues. ``stored`` is ordered from oldest to newest.
+    """
+    checkouts = {number: variant.checkout for number, variant in stored.items()}
+    result_counts = Counter(checkouts.values())
+    result_counts[our_checkout] += 1  # for the result that we are about to store
 
     def eviction_priority(number: int) -> tuple[int, bool]:
         checkout = checkouts[number]
-        return result_counts[checkout], checkout == our_checkout
+        is_ours = checkout == our_checkout  # in a tie, we give way
+        return result_counts[checkout], is_ours
 
-    return max(stored, key=eviction_priority)
+    return max(stored, key=eviction_priority)  # of equal ones, `max` returns the first

@@ -215,12 +215,16 @@ class Catalog:
         if not symbols or not self._version_throttle.allows(record.version):
             return
 
+        # The hashes must outlive the records of all results that are stored until the next write.
+        ttl_s = _extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S)
+        retention_flags = flags & ~ENCODING
+
         write = OnceStoreOp(
             Mode.ADD,
             keys=[self.keys.symbols(record.version)],
             datas=[serialize_entry(Symbols(shorten_digests(symbols)))],
-            flags=bytes([RAW | (flags & ~ENCODING)]),
-            ttl=_extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S),
+            flags=bytes([RAW | retention_flags]),
+            ttl=ttl_s,
         )
         yield from _try_write(write)
 
@@ -304,8 +308,13 @@ class Catalog:
         """
         count = yield from self._clear_custom_keys(on_keys)
         count += yield from scans.delete_prefix(self._api, self._result_prefix + "{", on_keys)
-        if "@" in self._result_prefix:  # a script may also have results under former names
+
+        # A script may also have results under former names of its project. Deleting the tokens that
+        # identify its copies makes those results unreachable.
+        is_in_script = "@" in self._result_prefix
+        if is_in_script:
             yield from scans.delete_selected(self._catalog_api, self.copy_tokens_prefix)
+
         yield from self.clear(on_keys)
         return count
 
@@ -322,11 +331,15 @@ class Catalog:
         scan = scans.KeyScan(self._catalog_api, self.keys.records_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
-            # One record shows that a code version uses default keys. Its others need not be read.
+
+            # Only results with default keys have a code version. Once one record of a version has
+            # been read, the others can be skipped.
             keys_to_read = [key for key in page if code_version_in(key) not in default_key_versions]
             records = yield from read_records(keys_to_read)
             default_key_versions.update(record.version for record in records if record.version)
 
+            # Keys from a template such as "user:{id}" are deleted below, by their pattern. Keys
+            # from a key function have no pattern, and are deleted one by one.
             custom_records = [record for record in records if record.has_custom_key]
             key_patterns.update(record.pattern for record in custom_records)
             deleted_count += yield from self._delete_results_without_pattern(
@@ -334,8 +347,9 @@ class Catalog:
             )
 
         # During an outage, the scan may have missed the only record that shows some custom key.
-        if key_patterns or not default_key_versions:
-            yield from self._api.store.check_listable()
+        may_have_custom_keys = key_patterns or not default_key_versions
+        if may_have_custom_keys:
+            yield from self._api.store.check_listable()  # raises during an outage
 
         for pattern in key_patterns:
             deleted_count += yield from self._delete_results_matching(pattern, on_keys)

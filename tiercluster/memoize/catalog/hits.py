@@ -49,7 +49,7 @@ class Hits:
                 else:
                     counts[_OTHER_KEYS] += 1
 
-        if is_first:
+        if is_first:  # otherwise a report is already scheduled
             self.report_soon()
 
     def report(self, timeout_s: float) -> Procedure[None]:

@@ -110,6 +110,8 @@ class ListedFunction:
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
+
+        # One record is enough to tell the function's name, and what kind of keys a version has.
         unread_versions = keys_by_version.keys() - self._default_key_versions
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
@@ -157,6 +159,7 @@ class ListedFunction:
         counters = yield from self.catalog.read_hit_counters()
         earlier_versions = self._bytes_by_version.keys() - self.current_versions
 
+        # Say why the function runs uncached, unless it has stored a result since then.
         uncached_reason = ""
         if self._last_uncached_call and self.newest_version is None:
             uncached_reason = self._last_uncached_call.why
@@ -196,19 +199,22 @@ class ListedFunction:
             self._learn_name(entry)
 
     def _read_records(self, record_keys: Sequence[bytes]) -> Procedure[list[Record]]:
-        """Return the valid records under these keys, and learn from them about the function."""
+        """Return the valid records under these keys, and update what is known of the function."""
         records = yield from read_records(record_keys)
-
         for record in records:
-            self._learn_name(record)
-
-            newest = self._newest_records.get(record.version)
-            if newest is None or record.stored_at >= newest.stored_at:
-                self._newest_records[record.version] = record
-
-            if self._has_default_key(record):
-                self._default_key_versions.add(record.version)
+            self._remember_record(record)
         return records
+
+    def _remember_record(self, record: Record) -> None:
+        """Take the function's name from a record, and note what it shows about its code version."""
+        self._learn_name(record)
+
+        newest = self._newest_records.get(record.version)
+        if newest is None or record.stored_at >= newest.stored_at:
+            self._newest_records[record.version] = record
+
+        if self._has_default_key(record):
+            self._default_key_versions.add(record.version)
 
     def _has_default_key(self, record: Record) -> bool:
         """Return whether the key of a record's result is a default key of this function."""
@@ -220,22 +226,23 @@ class ListedFunction:
     def _count_default_key_results(
         self, version: str, record_keys: Sequence[bytes]
     ) -> Procedure[None]:
-        """Add results to the totals, mostly without reading their records.
+        """Add results to the totals, mostly without reading the records that describe them.
 
-        A default key differs from the key of its record only in the prefix, so the results can be
-        looked up directly. A record is read only if the store does not know the result's size.
+        This is for a function without ``key=``. The key of each of its results differs from the key
+        of the record only in the prefix, so the results can be looked up directly.
         """
         prefix = self.api.space.starting_with(f"{self.name}:")
         result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
         peek, has_result = yield from catalog.peek_results(self.api, result_keys)
-        invalidated = yield from catalog.find_invalidated(
-            self.api, compress(peek.heads, has_result)
-        )
+
+        # A result with an invalidated tag is still stored, but does not count.
+        stored_headers = compress(peek.heads, has_result)
+        invalidated_headers = yield from catalog.find_invalidated(self.api, stored_headers)
 
         keys_of_unknown_size = []
         entries = zip(record_keys, peek.heads, peek.sizes, strict=True)
         for record_key, header, entry_bytes in compress(entries, has_result):
-            if header in invalidated:
+            if header in invalidated_headers:
                 continue
             size_bytes = value_size(header, entry_bytes)
             if size_bytes:
@@ -244,6 +251,7 @@ class ListedFunction:
             else:
                 keys_of_unknown_size.append(record_key)
 
+        # Where the store does not know a result's size, its record does.
         records = yield from self._read_records(keys_of_unknown_size)
         self._add_to_totals(records)
 
@@ -295,18 +303,20 @@ class Listing:
         return [function for function in self._functions.values() if function.name]
 
     def find_current_versions(self, functions: Collection[ListedFunction]) -> Procedure[None]:
-        """Determine which code versions of these functions are current.
+        """Determine which code versions of these functions are current, by their newest results.
 
-        The records of the version that seems to be the newest are read only if another version
-        turns out to be newer.
+        So far, only one record of each version has been read, which gives a guess at the newest
+        version. That version usually has the most records, so reading them is avoided if possible.
         """
-        checked = {function: function.other_versions for function in functions}
-        yield from self._find_newest_records(checked)
+        # First find the newest record of every version except the guessed one.
+        checked_versions = {function: function.other_versions for function in functions}
+        yield from self._find_newest_records(checked_versions)
 
-        overtaken = {
-            function: function.other_versions - checked[function] for function in functions
+        # Where one of those has turned out to be newer, the guessed version must be read as well.
+        unchecked_versions = {
+            function: function.other_versions - checked_versions[function] for function in functions
         }
-        yield from self._find_newest_records(overtaken)
+        yield from self._find_newest_records(unchecked_versions)
 
     def stats(self) -> Procedure[list[FunctionStats]]:
         """Return the statistics of all functions, largest first."""
@@ -325,6 +335,7 @@ class Listing:
             The statistics of those `MAX_LISTED_FUNCTIONS` functions that seem largest, as far as
             they could be read in time, and whether anything was left out.
         """
+        # Spend at most half of the time on estimating which functions are the largest.
         estimate_deadline = monotonic() + self._api.options.timeout / 2
         keys = yield from scans.all_keys(self._catalog_api, self._scan_prefix, max_keys)
         keys_by_function = dict(self._group_by_function(keys))
@@ -336,7 +347,8 @@ class Listing:
 
             # A function without a name has no valid entries, so there is nothing to list.
             named = [function for function in sizes if function.name]
-            functions_to_list -= len(sizes) - len(named)
+            nameless_count = len(sizes) - len(named)
+            functions_to_list -= nameless_count
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:

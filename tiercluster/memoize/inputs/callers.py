@@ -61,10 +61,15 @@ def _is_in_standard_library(source_file: str) -> bool:
 def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> Caller | None:
     """Walk up the stack to find out whether the user's code or a library caused an access.
 
-    Return None if the access is not an input, because tiercluster or the import system caused it.
-    With ``ignore_libraries``, also return None if a library caused it.
+    The nearest frame outside the standard library decides which of the two it was. The walk then
+    goes on, to find out whether that code was running on behalf of an import.
+
+    Returns:
+        None if the access is not an input, because tiercluster or the import system caused it.
+        With ``ignore_libraries``, also None if a library caused it.
     """
     caller = None
+    # In a thread pool, `run_job` is the outermost frame that works for the cached function.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
         if role is CodeRole.APPLICATION and caller is None:
@@ -72,7 +77,7 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None
         elif role is CodeRole.TIERCLUSTER:
-            return caller
+            return caller  # This is still None if tiercluster itself has made the access.
         elif role is CodeRole.EVENT_LOOP:
             break  # The frames further up are unrelated to the current task.
         elif role is CodeRole.MACHINERY:

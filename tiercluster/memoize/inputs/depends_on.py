@@ -119,31 +119,32 @@ class DependsOn:
         self._probes.append(_Probe(Symbol(SymbolKind.PACKAGE_VERSION, package), lambda: version))
 
     def _add_function(self, function: Callable[..., Any], available: Collection[str]) -> None:
-        """Depend on a function's result, on its code, or on both.
+        """Make the key depend on a function's result, on its code, or on both.
 
-        The function is called for each key, provided that all of its required parameters are among
-        the cached function's parameters (``available``).
+        Args:
+            function: A function that the user has listed in ``depends_on``.
+            available: The cached function's parameters. If these include all that ``function``
+                requires, it is called for each key, with the arguments of the same names.
         """
         name = getattr(function, "__name__", type(function).__name__)
         is_lambda = name == "<lambda>"
         all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
         parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
 
-        unavailable = [
+        missing = [
             parameter.name
             for parameter in parameters
             if parameter.default is parameter.empty and parameter.name not in available
         ]
-        if not unavailable:
+        if not missing:
             passed = [parameter.name for parameter in parameters if parameter.name in available]
             symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
             self._probes.append(_Probe(symbol, function, passed))
-        elif is_lambda:
-            raise ValueError(
-                f"a lambda in depends_on takes {unavailable[0]!r}, which is no argument"
-            )
+        elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
+            raise ValueError(f"a lambda in depends_on takes {missing[0]!r}, which is no argument")
 
-        # The cached function may call it with other arguments, so one result does not cover it.
+        # The cached function may itself call a named function, with other arguments. One result
+        # does not cover that, so the function's code goes into the key as well.
         if parameters and not is_lambda:
             self.code.append(function)
 

@@ -30,25 +30,31 @@ _last_searches: dict[str, _SearchResult] = {}  # by the name of the class
 
 def in_place() -> set[str]:
     """Return a description of each patched attribute, plus `ANY` if tests are running."""
-    patched_attributes = []
-    mock_patches = _find_instances("unittest.mock", "_patch")
-    mock_patches += _find_instances("mock.mock", "_patch")
-    for patch in mock_patches:
-        if "temp_original" in vars(patch):  # A patch has this attribute only while it is active.
-            patched_attributes.append(vars(patch)["attribute"])
+    patched_attributes = _attributes_patched_by_mock()
 
     # A running pytest always has some of these, which it uses to patch its own classes.
     monkeypatches = _find_instances("_pytest.monkeypatch", "MonkeyPatch")
     for monkeypatch in monkeypatches:
-        for owner, attribute, _ in getattr(monkeypatch, "_setattr", ()):
+        for owner, attribute, _old_value in getattr(monkeypatch, "_setattr", ()):
             if not _belongs_to_pytest(owner):
                 patched_attributes.append(attribute)
 
     descriptions = {f"a patch of {attribute}" for attribute in patched_attributes}
-    is_unittest_running = globals_in(sys.modules.get("unittest.signals")).get("_results")
-    if monkeypatches or is_unittest_running:
+    if monkeypatches or _is_unittest_running():
         descriptions.add(ANY)
     return descriptions
+
+
+def _attributes_patched_by_mock() -> list[str]:
+    """Return the names of the attributes that `mock.patch` has currently replaced."""
+    patches = _find_instances("unittest.mock", "_patch") + _find_instances("mock.mock", "_patch")
+    # A patch has ``temp_original`` only while it is active.
+    return [vars(patch)["attribute"] for patch in patches if "temp_original" in vars(patch)]
+
+
+def _is_unittest_running() -> bool:
+    # The runner registers each test result there, in order to stop it on Ctrl-C.
+    return bool(globals_in(sys.modules.get("unittest.signals")).get("_results"))
 
 
 def _belongs_to_pytest(owner: object) -> bool:

@@ -72,8 +72,13 @@ def _deferring_bugs() -> Iterator[None]:
     except Exception as error:
         if not is_bug(error):
             raise
-        for watch in active_watches():
-            watch.bug = error
+        _defer_bug(error)
+
+
+def _defer_bug(error: Exception) -> None:
+    """Keep an internal error of a hook, to raise it only after the user's function has ended."""
+    for watch in active_watches():
+        watch.bug = error
 
 
 # --- files ----------------------------------------------------------------------------------------
@@ -83,18 +88,20 @@ def _deferring_bugs() -> Iterator[None]:
 def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     """Record an opened file as read, written or both, depending on the flags of `os.open`."""
     name = os.fsdecode(path)
-    # Reads by the import system are ignored, but `pkgutil.get_data` uses it to read data files.
+
+    # Reads by the import system are ignored. But `pkgutil.get_data` reads data files through it,
+    # so in that case start looking for the caller one frame further up.
     is_package_data = frame.f_code.co_qualname == "FileLoader.get_data"
     caller = find_caller_for_file(name, frame.f_back if is_package_data else frame)
     if caller is None:
         return
 
     for watch in watches_of_file(name):
-        if flags & (os.O_TRUNC | os.O_EXCL):
+        if flags & (os.O_TRUNC | os.O_EXCL):  # mode "w" or "x": no old contents remain
             watch.record_write(name, caller)
-        elif flags & os.O_WRONLY:
+        elif flags & os.O_WRONLY:  # mode "a"
             watch.record_write(name, caller, is_append=True)
-        else:
+        else:  # mode "r", "r+" or "a+"
             watch.record_read(name, caller)
             if watch.read_listener is not None:
                 watch.read_listener.on_file_read(frame, os_path.abspath(name))
@@ -182,37 +189,45 @@ def _record_listing(frame: FrameType, listing: Listing) -> None:
 
 def on_stat(path: Any, dir_fd: int | None, result: object) -> None:
     """Record a call of `os.stat`, `os.lstat` or `os.access`. ``result`` is None if it failed."""
-    if not innermost_watch():
+    if not innermost_watch():  # No cached function is running.
         return
-    frame = sys._getframe(1).f_back
-    if frame is None:
+
+    wrapper_frame = sys._getframe(1)  # our wrapper of the `os` function
+    calling_frame = wrapper_frame.f_back
+    if calling_frame is None:
         return
 
     try:
         if result:
-            _record_existing_path(frame, path, dir_fd, getattr(result, "st_mode", 0))
+            file_mode = getattr(result, "st_mode", 0)  # `os.access` returns only True.
+            _record_existing_path(calling_frame, path, dir_fd, file_mode)
         else:
-            _record_missing_path(frame, os.fsdecode(path), dir_fd)
-    except Exception:
-        # The contexts are entered only after an error, because that is too slow for every call.
-        with _deferring_bugs(), suppress(*_BAD_PATH_ERRORS):
+            _record_missing_path(calling_frame, os.fsdecode(path), dir_fd)
+    except _BAD_PATH_ERRORS:
+        pass  # A file descriptor or an invalid path is not an input.
+    except Exception as error:
+        if not is_bug(error):
             raise
+        _defer_bug(error)
 
 
 def _record_existing_path(frame: FrameType, path: Any, dir_fd: int | None, mode: int) -> None:
     """Record a successful `os.stat`, according to the purpose for which it was called."""
     if stat.S_ISLNK(mode):
+        # As in ``Path("latest").resolve()``: the result depends on where the link points.
         if has_user_called(frame, _RESOLVE_FUNCTIONS):
             name = os.fsdecode(path)
             for watch in watches_of_file(name):
                 watch.record_resolved_link(name)
 
     elif has_user_called(frame, files.EXISTENCE_TESTS):
+        # As in ``os.path.exists(name)``: the result depends only on the path's existence.
         name = os.fsdecode(path)
         for watch in watches_of_file(name):
             watch.record_existence_test(name)
 
     elif stat.S_ISREG(mode) and dir_fd is None:
+        # For any other purpose, the result may depend on the file's contents.
         _record_examined_file(frame, os.fsdecode(path))
 
 
@@ -230,6 +245,7 @@ def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> Non
     if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
         return
 
+    # With ``dir_fd``, a relative name starts from that open directory.
     if dir_fd is not None and not os_path.isabs(name):
         directory = _path_of_descriptor(dir_fd)
         if directory is None:
@@ -299,7 +315,7 @@ def on_thread_start(thread: threading.Thread) -> None:
     if not watches:
         return
 
-    starter = sys._getframe(1).f_back
+    starter = sys._getframe(1).f_back  # Frame 1 is our wrapper of `Thread.start`.
     if starter is not None and starter.f_globals.get("__name__") == _THREAD_POOL_MODULE:
         return
     with _deferring_bugs():
@@ -340,7 +356,8 @@ def on_environment_iteration(names: Iterable[str]) -> None:
         return
 
     with _deferring_bugs():
-        caller = find_caller(sys._getframe(1).f_back)
+        calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper of ``__iter__``.
+        caller = find_caller(calling_frame)
         if caller is not None:
             names = list(names)
             for watch in watches:
@@ -350,38 +367,45 @@ def on_environment_iteration(names: Iterable[str]) -> None:
 def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: str) -> None:
     """Record a read of ``environ[name]``. ``get_item`` is the unpatched ``__getitem__``."""
     watch = innermost_watch()
-    if watch is None:
+    if watch is None:  # No cached function is running.
         return
 
-    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
-    recorded_caller = watch.fully_recorded.get(name)
-    if recorded_caller is Caller.USER:
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new. A
+    # read by the user's code outranks any later read, and one by a library only another library's.
+    earlier_caller = watch.fully_recorded.get(name)
+    if earlier_caller is Caller.USER:
         return
-    frame = sys._getframe(1).f_back
-    if frame is None:
+
+    calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper of ``__getitem__``.
+    if calling_frame is None:
         return
 
     try:
-        caller = find_caller(frame, ignore_libraries=recorded_caller is Caller.LIBRARY)
+        caller = find_caller(calling_frame, ignore_libraries=earlier_caller is Caller.LIBRARY)
         if caller is not None:
             value = None
             with suppress(KeyError):
                 value = get_item(environ, name)
-            watch.fully_recorded[name] = _record_variable(frame, name, value, caller)
-    except Exception:
-        # The context is entered only after an error, because it would double the cost of a read.
-        with _deferring_bugs():
+            watch.fully_recorded[name] = _record_variable(calling_frame, name, value, caller)
+    except Exception as error:
+        if not is_bug(error):
             raise
+        _defer_bug(error)
 
 
 def _record_variable(
     frame: FrameType, name: str, value: str | None, caller: Caller
 ) -> Caller | None:
-    """Record a read of an environment variable in all active watches.
+    """Record a read of an environment variable for all the cached functions that are running.
 
-    Return the lowest `Caller` that the watches now have for it, or None if any of them has none.
+    Returns:
+        The caller whose further reads of this variable can be skipped, because all those functions
+        have already recorded one. None if no read may be skipped.
     """
+    # ``os.environ.get(name)`` asks for one variable, but ``os.environ[name]`` is also how
+    # ``dict(os.environ)`` reads all of them.
     may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
+
     recorded_callers = []
     is_recorded_by_all = True
     for watch in watches_of_variable(name):
@@ -402,4 +426,4 @@ def _record_variable(
     if caller is Caller.LIBRARY and environment.selects_service(name):
         # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
-    return min(recorded_callers, default=Caller.USER)
+    return min(recorded_callers, default=Caller.USER)  # LIBRARY is less than USER.

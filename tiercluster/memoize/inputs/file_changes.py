@@ -52,20 +52,26 @@ class FileChanges:
         return self.real_paths[self._watch.absolute(name)]
 
     def has_changed(self, path: str) -> bool:
-        """Return whether a file changed after the run opened it, or else after the run began."""
+        """Return whether a file has changed in the course of the run."""
         status = files.status_of(path)
 
-        read = self.read.get(path)
-        if read is not None:
-            stamp_before = stamp_of(read.status) if read.status else None
+        # If Python opened the file, compare its size and times with those at that moment.
+        opened_file = self.read.get(path)
+        if opened_file is not None:
+            stamp_before = stamp_of(opened_file.status) if opened_file.status else None
             stamp_now = stamp_of(status) if status else None
             return stamp_before != stamp_now
 
         if path in self.added_or_removed:
             return True
+
+        # An empty file counts as missing, since merely reading a database can create an empty log.
         if status is None or status.st_size == 0:
             return False
-        return self._watch.began_ns < files.changed_at_ns(path, status) <= time.time_ns()
+
+        # A time in the future comes from a wrong clock, and says nothing about this run.
+        changed_at_ns = files.changed_at_ns(path, status)
+        return self._watch.began_ns < changed_at_ns <= time.time_ns()
 
     @cached_property
     def added_or_removed(self) -> set[str]:
@@ -97,13 +103,15 @@ class FileChanges:
         """
         code_strings = self._strings.code_strings
         has_write_mode = "w" in code_strings  # as in ``h5py.File(path, "w")``
-        if self._watch.command_words or has_write_mode:
+        has_started_program = bool(self._watch.command_words)
+        if has_started_program or has_write_mode:
             return True
 
         # The first letters of a string may be an SQL command, as in "COPY sales TO 'out.csv'".
         sql_commands = [text.lstrip()[:5].upper().strip() for text in code_strings]
         words = [*self._strings.identifiers, *sql_commands]
-        return any(map(_NATIVE_WRITER().fullmatch, words))
+        writer_pattern = _NATIVE_WRITER()  # matches names such as ``to_parquet`` or ``imwrite``
+        return any(writer_pattern.fullmatch(word) for word in words)
 
     @cached_property
     def _library_output_directories(self) -> set[str]:
@@ -127,6 +135,8 @@ class FileChanges:
         """
         if path in self.written:
             return path in self._watch.appended
+
+        # A CSV file or the like is data, even if the program is still adding rows to it.
         if path.endswith(_TABLE_SUFFIXES):
             return False
 

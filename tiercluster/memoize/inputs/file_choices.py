@@ -24,6 +24,11 @@ from .watching import ListingResult, Watch
 SOURCE_TYPES: Final = frozenset(("*.py", "*.ipynb"))
 
 
+def _has_more_matches_than(limit: int, listing: Listing) -> bool:
+    matches_beyond_limit = islice(listing.iter_paths(), limit, None)
+    return any(matches_beyond_limit)
+
+
 class FileChoices:
     """The files that one finished run chose from folders, listings and the matches of f-strings.
 
@@ -58,60 +63,76 @@ class FileChoices:
         return self._choices_by_folder.get(folder_path, {})
 
     def chosen_matches(self, template: Listing) -> list[str]:
-        """Return the paths that match an f-string, and that the run chose or chose files from."""
-        used = [*self._opened_choices, *self._written_names]
-        chosen = self._without_hard_coded(template.matches_among(used))
-        if chosen:
-            return chosen
+        """Return those matches of an f-string such as ``f"photos/{n}.jpg"`` that the run picked.
 
-        # Being named is weaker evidence than being opened, so it narrows only a large set of files.
-        named = [*self._named, *self._strings.named_directories]
-        chosen = self._without_hard_coded(template.matches_among(named))
-        if not chosen:
-            return []
-        has_many_matches = any(islice(template.iter_paths(), named_files.MAX_GUESSED, None))
-        return chosen if has_many_matches else []
+        The list is empty if there is no sign that the run used only some of the matching files.
+        """
+        # The best evidence is that the run has opened or written some of the matches.
+        used_files = [*self._opened_choices, *self._written_names]
+        used_matches = self._without_hard_coded(template.matches_among(used_files))
+        if used_matches:
+            return used_matches
+
+        # Being named by the call is weaker evidence. It is trusted only if there are so many
+        # matches that depending on all of them would be costly.
+        named_paths = [*self._named, *self._strings.named_directories]
+        named_matches = self._without_hard_coded(template.matches_among(named_paths))
+        if named_matches and _has_more_matches_than(named_files.MAX_GUESSED, template):
+            return named_matches
+        return []
 
     def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
         """Drop the listed files that the run passed over in favour of others of the same type.
 
-        If it opened no file of some type, native code may have read them all, so they are kept.
+        If it lists ``a.jpg``, ``b.jpg`` and ``c.csv``, and opens only ``a.jpg``, then ``b.jpg`` is
+        dropped. ``c.csv`` is kept, because native code may have read it without our knowledge.
         """
         opened = self._opened_among(names)
 
         # A run may open one file itself, and have workers or other programs read all of them.
-        narrowed_types = set[str]()
-        if not (self._watch.has_workers or self._watch.command_words):
+        uses_other_processes = self._watch.has_workers or self._watch.command_words
+        types_to_drop = set[str]()
+        if not uses_other_processes:
             chosen = [name for name in opened if not self._is_sample(name)]
-            narrowed_types = {file_type_of(name) for name in self._without_hard_coded(chosen)}
+            types_to_drop = {file_type_of(name) for name in self._without_hard_coded(chosen)}
 
         # Listing the whole project does not make its source files inputs.
-        if listing.pattern.endswith("*") and not is_specific_path(listing.directory):
-            narrowed_types |= SOURCE_TYPES
+        lists_whole_project = listing.pattern.endswith("*") and not is_specific_path(
+            listing.directory
+        )
+        if lists_whole_project:
+            types_to_drop |= SOURCE_TYPES
 
-        return [
-            name for name in names if name in opened or file_type_of(name) not in narrowed_types
-        ]
+        return [name for name in names if name in opened or file_type_of(name) not in types_to_drop]
 
     def may_read_unopened(self, names: Sequence[str]) -> bool:
-        """Return whether native code may have read files like these, which a value names.
+        """Return whether native code may have read these files without Python's knowledge.
 
-        That is unlikely if Python itself opened a file of each of their types in their folder.
+        That is unlikely if Python itself opened a file of each of their types in the same folder.
+        A function that opens one ``.jpg`` through Python presumably opens all of them that way.
         """
-        parent_sets = [
-            set(path_and_parents(os_path.dirname(self._watch.absolute(name)))) for name in names
-        ]
-        common_parent = max(set.intersection(*parent_sets), default="/")
-
-        opened_types = set()
-        for file_type, chosen in self.chosen_in(self._changes.real_paths[common_parent]).items():
-            if self._changes.path_of(chosen[0]) in self._changes.read:
-                opened_types.add(file_type)
+        opened_types = self._types_opened_in(self._common_folder_of(names))
         if not opened_types:
             return True
 
         named_types = {file_type_of(name) for name in names if os_path.isfile(name)}
         return not named_types.issubset(opened_types)
+
+    def _common_folder_of(self, names: Sequence[str]) -> str:
+        """Return the real path of the deepest folder that contains all of these files."""
+        folders = [os_path.dirname(self._watch.absolute(name)) for name in names]
+        ancestors_per_file = [set(path_and_parents(folder)) for folder in folders]
+        common_ancestors = set.intersection(*ancestors_per_file)
+        return self._changes.real_paths[max(common_ancestors, default="/")]
+
+    def _types_opened_in(self, folder_path: str) -> set[str]:
+        """Return the types, such as ``*.jpg``, of the chosen files that Python read in a folder."""
+        opened_types = set()
+        for file_type, chosen_names in self.chosen_in(folder_path).items():
+            first_path = self._changes.path_of(chosen_names[0])  # Opened files come first.
+            if first_path in self._changes.read:
+                opened_types.add(file_type)
+        return opened_types
 
     def is_log_or_output_for_call(self, name: str) -> bool:
         """Return whether a file is the program's log, or an output named after an argument."""
@@ -126,20 +147,26 @@ class FileChoices:
 
     @cached_property
     def _choices_by_folder(self) -> dict[str, dict[str, list[str]]]:
-        """The names of the chosen files, by the path of each folder above them and by file type."""
-        varying = set(filter(self._strings.may_vary_between_calls, self._opened_choices))
+        """The files that the run picked, by the path of each folder above them and by file type.
+
+        For example: ``{"/data": {"*.jpg": ["/data/photos/7.jpg"]}, "/data/photos": ...}``.
+        """
+        may_vary = self._strings.may_vary_between_calls
+        varying_names = {name for name in self._opened_choices if may_vary(name)}
 
         choices: dict[str, dict[str, list[str]]] = {}
         for name in (*self._opened_choices, *self._named, *self._written_names):
-            entries = path_and_parents(self._watch.absolute(name))
-            if name not in varying:
-                # ``out/run7/model.pt`` is a hard-coded name in ``run7``, but a choice in ``out``.
-                entries = dropwhile(self._strings.is_hard_coded, entries)
+            file_and_parents = path_and_parents(self._watch.absolute(name))
 
-            for entry in entries:
-                folder_path = self._changes.real_paths[os_path.dirname(entry)]
-                by_type = choices.setdefault(folder_path, {})
-                by_type.setdefault(file_type_of(name), []).append(name)
+            # A name that is fixed in the code was not picked from among its neighbours. So with
+            # ``f"out/{run}/model.pt"``, the run picks from ``out``, but not from ``out/run7``.
+            if name not in varying_names:
+                file_and_parents = dropwhile(self._strings.is_hard_coded, file_and_parents)
+
+            for picked_path in file_and_parents:
+                folder_path = self._changes.real_paths[os_path.dirname(picked_path)]
+                names_by_type = choices.setdefault(folder_path, {})
+                names_by_type.setdefault(file_type_of(name), []).append(name)
         return choices
 
     @cached_property

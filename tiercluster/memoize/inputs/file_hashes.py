@@ -112,6 +112,7 @@ def _hash_in_helper(
     Files that have been deleted in the meantime are omitted from the result.
     """
     try:
+        # With a stamp, the helper also stores the hash in the table that all processes share.
         questions = [
             (_path_for_helper(path, status), reliable_stamps.get(path, ()))
             for path, status in files.items()
@@ -125,13 +126,14 @@ def _hash_in_helper(
 
     digests = {}
     for (path, status), answer in zip(files.items(), answers, strict=True):
+        # An answer is either the file's identity and hash, or the number of an OS error.
         match answer:
             case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):
                 digests[path] = digest
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)
             case int(error_number) if error_number not in _NOT_FOUND_ERRORS:
-                digests[path] = b"error %d" % error_number
+                digests[path] = b"error %d" % error_number  # Being unreadable is a state, too.
             case _ if os_path.exists(path):
                 # The helper found a different file at that path, or none at all.
                 raise UncheckableInput(

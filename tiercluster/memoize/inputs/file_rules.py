@@ -37,6 +37,7 @@ from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their sizes and times are checked.
 MAX_HASHED_BYTES: Final = 2**30
+ALL_FILE_TYPES: Final = ()  # as the ``file_types`` of a folder
 
 # The exceptions that code may catch in order to carry on without a missing file.
 _READ_ERROR = lazy_pattern(r"(FileNotFound|OS|\w*IO|)Error|(IO|Base|)Exception")
@@ -116,16 +117,19 @@ class FileRules:
             yield from listing.paths_of(names)
 
     def possible_settings_files(self) -> list[str]:
-        """Return the input files if Python has read all of them, and an empty list otherwise.
+        """Return the input files that may be settings, and hold the names of further input files.
 
-        In the first case, native code may have been given file names that came from these files.
-        Files that may be locked are omitted, since reading them again would release the locks.
+        The typical case is a function that reads ``config.yaml`` and passes a path from it to
+        native code. If native code is already known to read some input, the list is empty.
         """
         input_paths = [path for path, file in self.files.items() if file.kind is not Kind.OUTPUT]
         paths = [path for path in (*input_paths, *self._files_in_key) if os_path.isfile(path)]
-        if not all(path in self.changes.read for path in paths):
+
+        has_python_read_all = all(path in self.changes.read for path in paths)
+        if not has_python_read_all:
             return []
 
+        # Omit the files that the process may have locked. Closing a file releases its POSIX locks.
         return [
             path
             for path in paths
@@ -178,15 +182,21 @@ class FileRules:
         if self.changes.is_in_new_directory(path):
             return False
 
-        is_new = read.status.st_ctime_ns > self._watch.began_ns - TICK_NS
-        if is_new and not os_path.exists(path):
+        # File times lag behind the clock by up to one tick.
+        was_created_during_run = read.status.st_ctime_ns > self._watch.began_ns - TICK_NS
+        if was_created_during_run and not os_path.exists(path):
             return False  # It was a temporary file, written by native code or another process.
 
         if read.caller is Caller.USER or self._strings.mentions_file(read.name):
             return True
+        return self._is_data_read_by_library(path, read)
 
+    def _is_data_read_by_library(self, path: str, read: FileRead) -> bool:
+        """Return whether a file that a library opened holds data, and not its state or software."""
         # If a library both reads and changes a file, it keeps its own state there.
-        if path in self._watch.rewritten or (read.is_database and self.changes.has_changed(path)):
+        if path in self._watch.rewritten:
+            return False
+        if read.is_database and self.changes.has_changed(path):  # SQLite's writes are not seen.
             return False
         return self._is_requested_by_user(read.name, read.caller) or not self._is_software(path)
 
@@ -194,14 +204,17 @@ class FileRules:
         """Add the paths that the run tested or looked for, without opening them."""
         # A library often requests a file's status just before its native code reads the file.
         examined = sorted(self._watch.examined)
-        self._add_group([name for name in examined if self._is_user_data(name) or is_remote(name)])
+        examined_data = [name for name in examined if self._is_user_data(name) or is_remote(name)]
+        self._add_native_reads(examined_data)
 
-        # A listing already covers the existence of its files.
-        listed = set(map(self._watch.absolute, self.listed_names()))
+        # Paths that the run found must still exist. A listing already checks that for its files.
+        listed = {self._watch.absolute(name) for name in self.listed_names()}
         for name in sorted(self._watch.tested):
             if self._watch.absolute(name) not in listed and os_path.exists(self._path_of(name)):
                 self._add_probe(FileInput(name, Kind.PRESENCE))
 
+        # Paths that it did not find must still be missing. Their names are stored in the cache, so
+        # skip any that may be a password which the code has merely tried as a path.
         for name in (*self._missing_for_python(), *self._missing_for_native_code()):
             is_still_missing = not os_path.exists(self._path_of(name))
             if is_still_missing and not self._secret_filter.may_reveal_secret(name):
@@ -241,9 +254,9 @@ class FileRules:
         if self._watch.absolute(name) in self._missing_named_files:
             return True
 
-        is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(
-            os_path.basename(name)
-        )
+        # The name will be stored in the cache, so it has to be a file name and not a private text.
+        base_name = os_path.basename(name)
+        is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(base_name)
         if not is_safe_to_store:
             return False
 
@@ -253,26 +266,30 @@ class FileRules:
         return is_on_search_path or self._is_user_data(name)
 
     def _missing_for_native_code(self) -> Iterator[str]:
-        """Yield the names that native code or another process may have looked for.
+        """Yield the missing files that native code or another process may have looked for.
 
-        A missing file matters only if there is a sign that the function can do without it.
+        A missing file matters only if there is a sign that the function can do without it, and so
+        might return something else once the file exists. Existing files may be yielded, too.
         """
         strings = self._strings
         yield from strings.argument_paths
 
+        # The run passed the name to another program.
         if self._watch.command_words:
             for name in self._missing_named_files.values():
                 if name in self._watch.command_words:
                     yield name
 
+        # The code has the name, and either tests for files or catches the error of a missing one.
         tests_existence = not files.EXISTENCE_TESTS.isdisjoint(strings.identifiers)
         if tests_existence or self._catches_read_errors:
             for name in self._missing_named_files.values():
                 if strings.is_named_in_code(name):
                     yield name
 
-        # Where `os.path.exists` is native, no wrapper sees ``from os.path import exists``.
-        if any(test in strings.identifiers for test in NATIVE_TESTS.values()):
+        # On some platforms `os.path.exists` is native code, so we may not have seen what it tested.
+        uses_native_test = any(test in strings.identifiers for test in NATIVE_TESTS.values())
+        if uses_native_test:
             yield from self._missing_named_files.values()
 
         if self._catches_read_errors:
@@ -281,7 +298,7 @@ class FileRules:
     def _arguments_that_may_have_failed(self) -> Iterator[str]:
         """Yield the file names in the arguments that the function may have failed to read."""
         # If an argument names an existing file, the missing ones mostly are outputs of later steps.
-        has_existing_argument = not all(map(self._strings.is_named_in_code, self.named))
+        has_existing_argument = any(not self._strings.is_named_in_code(name) for name in self.named)
         if not has_existing_argument:
             yield from self._missing_named_files.values()
 
@@ -312,27 +329,31 @@ class FileRules:
 
     def _add_named_files(self) -> None:
         """Add the files, globs and folders that the call names, which native code may have read."""
+        # The arguments of a program that the run started may name files, too.
         command_words = [
             word
             for word in sorted(self._watch.command_words)
             if not (files.is_system_path(word) or is_in_library(word))
         ]
 
+        # Complete names, such as "data/sales.csv"
         self.named += self._strings.find_files()
-        self.named += filter(os_path.isfile, command_words)
+        self.named += [word for word in command_words if os_path.isfile(word)]
         for name in self.named:
-            is_new_input = self._add_unopened_file(FileInput(name))
+            is_new_input = self._add_input_or_output(FileInput(name))
             if is_new_input:
                 self._add_companions(FileInput(name))
 
+        # Patterns, such as "data/*.csv" and f"data/{year}.csv"
         for pattern, listings in self._strings.find_globs(command_words):
-            if not self._was_expanded_by_user(pattern):  # Otherwise, rule 3 applies to it.
+            if not self._was_expanded_by_user(pattern):  # If so, `_add_listed_files` handles it.
                 self._add_glob(listings)
         for listings in self._strings.find_templates():
             self._add_template(listings)
 
         self._add_named_folders(command_words)
 
+        # Names inside larger values, such as a column of a table
         for value in (*self._strings.argument_values, *self._strings.variable_values):
             if type(value) not in (str, int, float):
                 self._add_files_in_value(value)
@@ -365,17 +386,17 @@ class FileRules:
         search.search([value])
         if not search.found:
             return
-        if len(search.found) >= files.MAX_FILES:
+        if len(search.found) >= files.MAX_FILES:  # The search stopped early, so warn the user.
             self._watch.is_incomplete = True
 
-        # The first strings of the value are among the call's strings, and have been handled.
+        # `_add_named_files` has already handled the first strings of each value.
         handled = self._strings.all_strings
         new_names = {file.name for file in search.found if slashed(file.text) not in handled}
         names = [
             name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
         ]
 
-        self._add_group(names)
+        self._add_native_reads(names)
         for name in names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
@@ -399,29 +420,42 @@ class FileRules:
 
             paths = listing.paths_of(names)
             for path in paths:
-                self._add_unopened_file(FileInput(path))
+                self._add_input_or_output(FileInput(path))
             self._add_folders_among(paths, listing)
 
     def _add_template(self, listings: Sequence[Listing]) -> None:
-        """Add the files that an f-string may name, given its glob in each possible directory."""
-        chosen_by_listing = {
-            listing: self._choices.chosen_matches(listing)
-            for listing in listings
-            if self._check_listable(listing)
-        }
-        is_any_chosen = any(chosen_by_listing.values())
+        """Add the files that an f-string such as ``f"{city}.csv"`` may name.
 
-        if not is_any_chosen and not any(listing.has_matches() for listing in chosen_by_listing):
-            for listing in chosen_by_listing:
+        Args:
+            listings: The f-string as a glob (``*.csv``), in each directory that it may refer to.
+        """
+        # Find the matches that the run is known to have picked, for example by opening them.
+        picked_by_listing = {}
+        for listing in listings:
+            if self._check_listable(listing):
+                picked_by_listing[listing] = self._choices.chosen_matches(listing)
+        is_any_picked = any(picked_by_listing.values())
+
+        # If nothing matches at all, the f-string's fields may contain subdirectories.
+        if not is_any_picked and not any(listing.has_matches() for listing in picked_by_listing):
+            for listing in picked_by_listing:
                 self._add_nested_matches(listing)
 
-        for listing, chosen in chosen_by_listing.items():
-            # The working directory is only a fallback, for when nothing was chosen elsewhere.
-            is_narrowed = bool(chosen) or (listing.directory == "." and is_any_chosen)
-            self._add_template_matches(listing, chosen if is_narrowed else None)
+        for listing, picked in picked_by_listing.items():
+            # The working directory is only a fallback, for when nothing was picked elsewhere.
+            is_unused_fallback = listing.directory == "." and is_any_picked
+            if picked or is_unused_fallback:
+                self._add_template_matches(listing, chosen=picked)
+            else:
+                self._add_template_matches(listing, chosen=None)  # Any match may have been read.
 
     def _add_template_matches(self, template: Listing, chosen: Sequence[str] | None) -> None:
-        """Add the chosen files among an f-string's matches, or all matches if that is None."""
+        """Add files that match an f-string such as ``f"data/{name}.csv"``.
+
+        Args:
+            template: The f-string as a directory and a glob pattern.
+            chosen: The matches that the run is known to have used. If None, all matches are added.
+        """
         names = template.paths() if chosen is None else list(chosen)
 
         outputs = [name for name in names if self.changes.is_output(self._path_of(name))]
@@ -430,22 +464,28 @@ class FileRules:
             # matches are probably outputs of other calls, so keep only those that this call names.
             names = [*(chosen or ()), *outputs, *self._strings.fill_template(template)]
         elif chosen is None and self._catches_read_errors:
-            # The file may have been missing, so a new match has to cause a miss. A template without
-            # matches or a common suffix is probably just a message that contains a period.
-            is_file_name = bool(names) or has_common_suffix(template.pattern.replace("*", ""))
-            if is_file_name:
-                self.listings.setdefault(template, template.names())
+            self._add_check_for_new_matches(template, has_matches=bool(names))
 
-        self._add_group(names, group=template)
+        self._add_native_reads(names, group=template)
         self._add_folders_among(names, template)
+
+    def _add_check_for_new_matches(self, template: Listing, *, has_matches: bool) -> None:
+        """Make a new match of an f-string cause a miss, since the run may have missed that file."""
+        # Without matches or a common suffix, it is probably just a message that contains a period.
+        is_file_name = has_matches or has_common_suffix(template.pattern.replace("*", ""))
+        if is_file_name:
+            self.listings.setdefault(template, template.names())
 
     def _add_nested_matches(self, template: Listing) -> None:
         """Add the files that ``DATA / f"{name}.csv"`` may mean if ``name`` contains directories."""
         directory, pattern = template
-        is_file_type = pattern == file_type_of(pattern)
-        if not is_file_type or not is_specific_path(directory):
+        is_bare_suffix = pattern == file_type_of(pattern)  # like ``*.csv``, unlike ``run_*.csv``
+        if not is_bare_suffix or not is_specific_path(directory):
             return
-        if pattern in self._choices.chosen_in(self._path_of(directory)):
+
+        # If the run picked particular files of this type, it does not depend on the others.
+        picked_by_type = self._choices.chosen_in(self._path_of(directory))
+        if pattern in picked_by_type:
             return
 
         folder = Folder(directory, self._watch.exclusions.excludes_path)
@@ -455,7 +495,11 @@ class FileRules:
             self.too_large.add(directory)
 
     def _add_folder(self, name: str) -> None:
-        """Add the files below a folder, except for the file types from which the run chose some."""
+        """Make the result depend on the files below a folder that the run may have read.
+
+        If the run picked particular files of one type, such as ``photos/7.jpg``, the other files of
+        that type are left out.
+        """
         path = self._path_of(name)
         if path in self.files or not self._may_be_input(path):
             return
@@ -467,33 +511,44 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        chosen_by_type = self._choices.chosen_in(path)
-        for file_type, chosen in chosen_by_type.items():
-            # Writing a file does not show which of its neighbours the run has read.
-            if all(self.changes.is_output(self._path_of(file)) for file in chosen):
-                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
+        # If the run only wrote the files that it picked, it may still have read their neighbours.
+        picked_by_type = self._choices.chosen_in(path)
+        for file_type, picked in picked_by_type.items():
+            if all(self.changes.is_output(self._path_of(file)) for file in picked):
+                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=picked)
 
-        self._add_unchosen_types(name, folder, chosen_types=chosen_by_type.keys())
-        self._add_removed_files(path, chosen_types=chosen_by_type.keys())
+        self._add_all_files_except(name, folder, skipped_types=picked_by_type.keys())
+        self._add_removed_files(path, chosen_types=picked_by_type.keys())
 
-    def _add_unchosen_types(self, name: str, folder: Folder, chosen_types: Collection[str]) -> None:
-        """Add a folder's current and future files of the types that the run did not choose."""
+    def _add_all_files_except(
+        self, name: str, folder: Folder, skipped_types: Collection[str]
+    ) -> None:
+        """Make the result depend on a folder's files, and on whether new ones appear.
+
+        Args:
+            name: The folder's path, as the run spelled it.
+            folder: Its contents.
+            skipped_types: File types such as ``*.jpg``, of which the run used only certain files.
+        """
+        # Source code counts as data only if the folder was passed to the function or to a program.
         is_argument = self._strings.is_argument(name) or name in self._watch.command_words
-        file_types = folder.file_types().difference(chosen_types)
+        file_types = folder.file_types().difference(skipped_types)
         if not is_argument:
             file_types -= SOURCE_TYPES
 
-        fully_added_types = []
+        # A new file must not cause a miss if other calls write their outputs with the same type.
+        input_only_types = []
         for file_type in sorted(file_types):
-            is_fully_added = self._add_files_of_type(folder, Listing(name, file_type))
-            if is_fully_added:
-                fully_added_types.append(file_type)
+            are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
+            if are_all_inputs:
+                input_only_types.append(file_type)
 
-        if is_argument and not chosen_types and len(fully_added_types) == len(file_types):
-            # Nothing shows which types the run reads, so a new file of any type matters.
-            self._add_check_for_new_files(name, file_types=())
-        elif fully_added_types:
-            self._add_check_for_new_files(name, fully_added_types)
+        is_whole_folder_input = not skipped_types and len(input_only_types) == len(file_types)
+        if is_argument and is_whole_folder_input:
+            # Nothing shows which types the run reads, so even a file of a new type matters.
+            self._add_check_for_new_files(name, ALL_FILE_TYPES)
+        elif input_only_types:
+            self._add_check_for_new_files(name, input_only_types)
 
     def _add_removed_files(self, folder_path: str, chosen_types: Collection[str]) -> None:
         """Add the files that vanished from a folder during the run, which may have read them."""
@@ -503,18 +558,23 @@ class FileRules:
                 self._add_probe(FileInput(path))
 
     def _add_files_of_type(self, folder: Folder, group: Listing) -> bool:
-        """Add a folder's files of the type ``group.pattern``, without the outputs of other calls.
+        """Add a folder's files of one type, without the files that other calls have written there.
 
-        Return whether the folder has such files, and none had to be skipped as an output.
+        Args:
+            folder: The folder's contents.
+            group: The folder's name, and the file type as a pattern such as ``*.csv``.
+
+        Returns:
+            Whether the folder has such files, and all of them are inputs.
         """
         names = group.paths_of(folder.names(group.pattern))
         outputs = [name for name in names if self._choices.is_log_or_output_for_call(name)]
         if outputs:
-            self._add_group(outputs, group=group)
+            self._add_native_reads(outputs, group=group)
             self._add_all_but_outputs(folder, group, outputs)
             return False
 
-        self._add_group(names, group=group)
+        self._add_native_reads(names, group=group)
         return bool(names)
 
     def _add_all_but_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
@@ -530,20 +590,20 @@ class FileRules:
             output_shapes.add(FileShape(depth=relative_path.count("/"), pattern=pattern))
 
         names = folder.names(group.pattern, without=output_shapes)
-        self._add_group(group.paths_of(names), group=group)
+        self._add_native_reads(group.paths_of(names), group=group)
 
     def _add_check_for_new_files(self, name: str, file_types: Sequence[str]) -> None:
-        """Make the result depend on the list of a folder's files of these types.
-
-        An empty ``file_types`` stands for all types.
-        """
+        """Make the result depend on which files of these types a folder contains."""
         path = self._path_of(name)
-        existing = self.files.get(path)
-        if existing is not None:
-            if file_types and existing.file_types:
-                file_types = sorted({*file_types, *existing.file_types})
+
+        # A folder has only one such check, so merge this with any earlier one.
+        earlier_check = self.files.get(path)
+        if earlier_check is not None:
+            are_both_limited = file_types and earlier_check.file_types
+            if are_both_limited:
+                file_types = sorted({*file_types, *earlier_check.file_types})
             else:
-                file_types = ()  # One of the two checks covers all types.
+                file_types = ALL_FILE_TYPES
 
         self.files[path] = FileInput(name, Kind.TREE, file_types=file_types)
 
@@ -580,7 +640,7 @@ class FileRules:
                 self.too_large.add(listing.directory)
 
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
-            self._add_group(names, group=listing)
+            self._add_native_reads(names, group=listing)
 
             # A subdirectory that the run has also listed gets its own turn in this loop.
             unlisted = [name for name in names if Listing(name, "*") not in self._seen_listings]
@@ -608,7 +668,8 @@ class FileRules:
     def _add_written_files(self, result: Any) -> None:
         """Add the files that the run wrote for the user, since a hit would not write them again.
 
-        Named files that native code wrote have already been recognized by `_add_unopened_file`.
+        Args:
+            result: What the function returned, which may contain the names of such files.
         """
         if not (self.changes.written or self.changes.may_write_natively):
             return
@@ -626,16 +687,17 @@ class FileRules:
             is_saved_by_user = write.caller is Caller.USER and not path.startswith(temp_prefix)
             is_returned = not returned_paths.isdisjoint(path_and_parents(path))
             if is_saved_by_user or is_returned or self._is_user_data(write.name):
-                self._add_unopened_file(FileInput(write.name))
+                self._add_input_or_output(FileInput(write.name))
 
+        # Python does not see what native code writes, but the result may name such a file.
         for name in returned_names:
             if self.changes.is_output(self._path_of(name)):
-                self._add_unopened_file(FileInput(name))
+                self._add_input_or_output(FileInput(name))
 
     # --- for all rules --------------------------------------------------------------------------
 
-    def _add_unopened_file(self, file: FileInput) -> bool:
-        """Add an existing file that Python has not read, as either an input or an output.
+    def _add_input_or_output(self, file: FileInput) -> bool:
+        """Add an existing file that Python was not seen to read, as an output if the run wrote it.
 
         Return True if it was added as an input, and False if it is an output or was skipped.
         """
@@ -652,10 +714,15 @@ class FileRules:
         self.files[path] = file
         return True
 
-    def _add_group(self, names: Sequence[str], group: Listing | None = None) -> None:
-        """Add files that native code may have read, along with their companion files.
+    def _add_native_reads(self, names: Sequence[str], group: Listing | None = None) -> None:
+        """Add files that native code may have read without Python's knowledge.
 
-        If they are too large to hash, only their sizes and modification times will be checked.
+        Files that belong with them, such as a database's log, are added too. If the files are too
+        large to hash, only their sizes and modification times will be checked.
+
+        Args:
+            names: The files.
+            group: The directory and glob pattern by which they were found, if any.
         """
         if not names:
             return
@@ -665,10 +732,10 @@ class FileRules:
         kind = Kind.FILE if total_bytes <= MAX_HASHED_BYTES else Kind.SIZE_AND_TIME
 
         for name in names:
-            is_new_input = self._add_unopened_file(FileInput(name, kind, group=group))
+            is_new_input = self._add_input_or_output(FileInput(name, kind, group=group))
             if is_new_input:
                 for companion in files.companion_files(name):
-                    self._add_unopened_file(FileInput(companion, kind, group=group))
+                    self._add_input_or_output(FileInput(companion, kind, group=group))
 
     def _add_companions(self, file: FileInput) -> None:
         """Add the files that may be read along with this one, such as a database's log."""

@@ -79,8 +79,8 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
-    other_states: dict[str, bytes] = {}
-    regular_files: dict[str, os.stat_result] = {}
+    other_states: dict[str, bytes] = {}  # of directories, and of paths that cannot be read
+    regular_files: dict[str, os.stat_result] = {}  # These are hashed together at the end.
     visited_inodes = set[tuple[int, int]]()
     pending = [path, *_nonempty_companions(path)]
 
@@ -267,16 +267,19 @@ class Listing(NamedTuple):
         For the pattern ``run_*``, the path ``run_7/model.pt`` gives ``run_7``. ``**`` is treated
         like ``*``.
         """
-        prefix = os_path.join(os_path.abspath(self.directory), "")
+        prefix = os_path.join(os_path.abspath(self.directory), "")  # with a final slash
         segment_patterns = self.pattern.rstrip("/").split("/")
         depth = len(segment_patterns)
 
         matching_names = set()
-        for path in map(os_path.abspath, paths):
-            segments = path.removeprefix(prefix).split("/")[:depth]
-            if not path.startswith(prefix) or len(segments) < depth:
+        for path in paths:
+            absolute_path = os_path.abspath(path)
+            if not absolute_path.startswith(prefix):
                 continue
-            if all(map(matches_glob, segments, segment_patterns)):
+
+            # Compare only as many segments as the pattern has, each with its own part of it.
+            segments = absolute_path.removeprefix(prefix).split("/")[:depth]
+            if len(segments) == depth and all(map(matches_glob, segments, segment_patterns)):
                 matching_names.add("/".join(segments))
         return self.paths_of(sorted(matching_names))
 
@@ -312,7 +315,8 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # With a final slash, the directory takes the branch above, and is then remembered.
+            # This is not a link, so only its directory needs resolving. The final slash makes the
+            # lookup use `realpath` above, and its result is remembered for the file's neighbours.
             real_directory = self[os_path.join(directory, "")]
             real_path = os_path.join(real_directory, name)
 

@@ -127,10 +127,11 @@ def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[s
 
     existing = _directory_cache.get_entries(directory, status).lowercase_names
     is_listing_complete = 0 < len(existing) < files.MAX_FILES
-    if not is_listing_complete:
+    if not is_listing_complete:  # An unreadable directory appears empty.
         return names
 
-    # Names that are not ASCII are kept, because file systems compare them in different ways.
+    # The listing cannot rule out a name in a subdirectory. Nor can it rule out one that is not
+    # ASCII, because file systems compare those in different ways.
     return [name for name in names if "/" in name or not name.isascii() or name.lower() in existing]
 
 

@@ -136,13 +136,19 @@ class CallStrings:
 
         for directory in self._search_directories[:MAX_DIRECTORIES]:
             paths = [_join(directory, name) for name in names_that_may_exist(directory, names)]
-            yield from sorted(filter(os_path.isfile, paths))
+            yield from sorted(path for path in paths if os_path.isfile(path))
 
-        if self._outer_directories:
-            for name in self._complete_names:
-                is_found = any(os_path.isfile(path) for path in self._candidate_paths(name))
-                if not is_found:
-                    yield from filter(os_path.isfile, self._outer_candidate_paths(name))
+        yield from self._find_files_in_outer_directories()
+
+    def _find_files_in_outer_directories(self) -> Iterator[str]:
+        """Look in the home and parent directories for the file names that exist nowhere else."""
+        if not self._outer_directories:
+            return
+
+        for name in self._complete_names:
+            is_found = any(os_path.isfile(path) for path in self._candidate_paths(name))
+            if not is_found:
+                yield from filter(os_path.isfile, self._outer_candidate_paths(name))
 
     def _find_derived_files(self, paths: Sequence[str]) -> list[str]:
         """Return the existing files whose names the code may derive from these paths.
@@ -167,7 +173,11 @@ class CallStrings:
         return sorted(path for path in derived if not is_remote(path) and os_path.isfile(path))
 
     def _apply_replacements(self, paths: Sequence[str]) -> Iterator[str]:
-        """Yield the results of the code's `str.replace` calls on the paths, singly and chained."""
+        """Yield the paths that the code's `str.replace` calls would make from these paths.
+
+        With ``.replace("images", "masks")``, for example, ``images/a.png`` gives ``masks/a.png``.
+        Each replacement is tried both alone and after those that precede it in the same function.
+        """
         for code in self.codes:
             replacements = replacements_in(code)
             if not replacements:
@@ -326,12 +336,16 @@ class CallStrings:
 
     @cached_property
     def _template_prefixes(self) -> tuple[str, ...]:
-        """The absolute directories with which the code's f-strings and glob patterns begin."""
+        """The absolute directories with which the code's f-strings and glob patterns begin.
+
+        For example, ``f"/data/sales/{year}.csv"`` gives ``/data/sales/``.
+        """
         prefixes = []
         for text in self.code_strings:
             if "/" not in text:
                 continue
 
+            # The fixed part ends at the first format field or wildcard.
             fixed_part, *variable_parts = re.split(r"[{*%]", expand_home(text))
             if variable_parts and os_path.isabs(fixed_part):
                 directory = os_path.dirname(fixed_part)
@@ -349,7 +363,8 @@ class CallStrings:
     @cached_property
     def _search_directories(self) -> list[str]:
         """The working directory (first, as ""), followed by the directories that the call names."""
-        directories = dict.fromkeys(["", *filter(os_path.isdir, self.paths)])
+        existing_paths = [path for path in self.paths if os_path.isdir(path)]
+        directories = dict.fromkeys(["", *existing_paths])  # an ordered set
         if self._outer_directories:
             self._add_outer_subdirectories(directories)
 
@@ -370,9 +385,12 @@ class CallStrings:
         This finds ``data`` in ``Path(__file__).parents[1] / "data"``. The results are added to
         ``directories``, which serves as an ordered set.
         """
+        # Try the most likely names only, to limit the total number of lookups on disk.
         lookups_per_name = len(directories) + len(self._outer_directories)
-        names = self._rank_directory_names(self.code_strings)
-        for name in names[: MAX_SEARCHED // lookups_per_name]:
+        max_names = MAX_SEARCHED // lookups_per_name
+        likely_names = self._rank_directory_names(self.code_strings)[:max_names]
+
+        for name in likely_names:
             is_found = any(os_path.exists(os_path.join(parent, name)) for parent in directories)
             if not is_found:
                 for path in self._outer_candidate_paths(name):
@@ -427,12 +445,17 @@ class CallStrings:
         if self.uses_home_directory:
             directories.append(os_path.expanduser("~"))
 
-        if not _PARENT_FUNCTIONS.isdisjoint(self.identifiers):
-            children = self.paths[:MAX_DIRECTORIES]
-            if not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers):
-                children.append(os_path.abspath(""))
-            for child in children:
-                parents_below_root = PurePath(child).parents[:-1]
+        goes_to_parents = not _PARENT_FUNCTIONS.isdisjoint(
+            self.identifiers
+        )  # as in ``path.parent``
+        if goes_to_parents:
+            starting_points = self.paths[:MAX_DIRECTORIES]
+            knows_working_directory = not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers)
+            if knows_working_directory:
+                starting_points.append(os_path.abspath(""))
+
+            for path in starting_points:
+                parents_below_root = PurePath(path).parents[:-1]
                 directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
 
         return list(dict.fromkeys(directories))
@@ -447,10 +470,11 @@ class CallStrings:
         """Return a listing for a glob in each named directory, and in the working directory."""
         listings = [
             Listing.from_glob(pattern.lstrip("/"), directory)
-            for directory in self._search_directories[1:MAX_DIRECTORIES]
+            for directory in self.named_directories[: MAX_DIRECTORIES - 1]
         ]
 
-        # A recursive pattern probably belongs to a named directory, so spare the whole project.
+        # Also try the working directory. But a recursive pattern such as ``**/*.csv`` probably
+        # belongs to a named directory if there is one, so do not search the whole project then.
         is_recursive = pattern.startswith("**")
         if not (is_recursive and self._data_directories):
             listings.append(Listing.from_glob(expand_home(pattern), start=""))
@@ -466,23 +490,26 @@ class CallStrings:
 
         With ``DATA / "a.csv"``, the result depends on one file, and not on all of ``DATA``.
         """
-        never_whole = find_never_used_as_whole_path(
+        partial_sources = find_never_used_as_whole_path(
             self.codes, self.function_code, frozenset(self._parameters_naming_entries())
         )
 
-        # Each string is used through a *source*: a literal, a variable or an attribute.
-        sourced_texts: set[tuple[StringLiteral | str | None, str]] = set()
-        for code in self.codes:
-            sourced_texts.update((StringLiteral(text), text) for text in analyze(code).strings)
-        sourced_texts.update(self.variable_strings, self._strings_in_arguments)
-
-        all_names = {_base_name(text) for _, text in sourced_texts}
-        all_names.update(_base_name(directory) for directory in self.package_directories)
-        used_whole = {
-            _base_name(text) for source, text in sourced_texts if source not in never_whole
-        }
-        used_whole -= self._unread_setting_names
+        all_names = {_base_name(directory) for directory in self.package_directories}
+        used_whole = set[str]()
+        for source, text in self._strings_with_sources():
+            name = _base_name(text)
+            all_names.add(name)
+            if source not in partial_sources and name not in self._unread_setting_names:
+                used_whole.add(name)
         return all_names - used_whole
+
+    def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str]]:
+        """Pair each string with how the code refers to it: by a literal, variable or attribute."""
+        pairs: set[tuple[StringLiteral | str | None, str]] = set()
+        for code in self.codes:
+            pairs.update((StringLiteral(text), text) for text in analyze(code).strings)
+        pairs.update(self.variable_strings, self._strings_in_arguments)
+        return pairs
 
     def _parameters_naming_entries(self) -> Iterator[str]:
         """Yield the parameters whose argument names a file or folder in a named directory."""
@@ -522,7 +549,8 @@ class CallStrings:
     def _find_unread_attributes(self) -> set[str]:
         """Return the attributes of the arguments that the code neither reads nor mentions."""
         records = [value for value in self.arguments.values() if is_plain_record(value)]
-        if not records or not _REFLECTION.isdisjoint(self.identifiers):
+        uses_reflection = not _REFLECTION.isdisjoint(self.identifiers)  # such as `getattr`
+        if not records or uses_reflection:
             return set()
 
         words_in_strings = _WORD().findall(" ".join(self.code_strings))
@@ -562,17 +590,22 @@ class CallStrings:
         return sorted(name for name in relative_names if _WORD().search(name))
 
     def _names_from_format_string(self, text: str) -> Iterator[str]:
-        """Yield the file and folder names that a format string in the code may produce."""
-        variants = [self._fill_in_arguments(text)]
-        if text not in self.function_strings:
-            # A helper's parameter may have a different value than the argument of the same name.
-            variants.append(_blank_out_fields(text))
+        """Yield the file and folder names that a format string in the code may produce.
 
-        for variant in variants:
-            if _may_be_file_template(variant):
-                yield variant
-            if _FOLDER_TEMPLATE().fullmatch(variant):
-                yield f"{variant}/"
+        With the argument ``year=2024``, ``f"{year}/{city}.csv"`` gives ``2024/{}.csv``.
+        """
+        candidates = [self._fill_in_arguments(text)]
+
+        # A helper's parameter may have a different value than our argument of the same name.
+        is_in_helper = text not in self.function_strings
+        if is_in_helper:
+            candidates.append(_blank_out_fields(text))
+
+        for candidate in candidates:
+            if _may_be_file_template(candidate):
+                yield candidate
+            if _FOLDER_TEMPLATE().fullmatch(candidate):
+                yield f"{candidate}/"
 
     def _fill_in_arguments(self, text: str) -> str:
         """Replace each field of a format string by the argument that it names, or by ``{}``."""
@@ -609,12 +642,15 @@ class CallStrings:
         """
         names = {*self.all_strings, *self.paths}
 
+        # Names that are built by appending a suffix, as in ``name + ".csv"``
         names.update(self._arguments_with_suffixes())
         names.update("{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text))
 
+        # Names that are derived from an argument, as in ``path.with_suffix(".json")``
         file_arguments = sorted(text for text in self.argument_strings if may_name_file(text))
         names.update(self._find_derived_files(file_arguments))
 
+        # Names that are built by f-strings
         format_strings = sorted(text for text in self.code_strings if _FORMAT_FIELD().search(text))
         for format_string in format_strings:
             names.add(_blank_out_fields(format_string))
@@ -649,17 +685,20 @@ def _is_safe_to_expand(listing: Listing) -> bool:
     The visitors of a web application may choose the arguments, and any text may contain a ``*``.
     """
     directory, pattern = listing
-    reaches_hidden_or_parent = "/." in f"/{pattern}"
-    if reaches_hidden_or_parent or pattern.count("**") > 1 or " " in pattern:
+    reaches_hidden_or_parent = "/." in f"/{pattern}"  # as in ``*/.ssh`` or ``*/../``
+    is_too_slow = pattern.count("**") > 1
+    is_probably_prose = " " in pattern
+    if reaches_hidden_or_parent or is_too_slow or is_probably_prose:
         return False
 
+    # In the working directory, allow ``*.csv``, but no search through its subdirectories.
     if directory == ".":
         return "/" not in pattern and listing.has_matches()
     if not is_specific_path(directory) or contains_system_folder(f"{os_path.realpath(directory)}/"):
         return False
 
     if "**" in pattern and not is_searchable(directory):
-        return True  # It will not be expanded, but the user should be warned of its size.
+        return True  # The caller will not expand it either, but will warn that it is too large.
     return listing.has_matches()
 
 

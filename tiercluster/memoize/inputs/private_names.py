@@ -45,9 +45,11 @@ class SecretFilter:
         if is_plain_file_name and self._strings.is_named_in_code(missing_part):
             return False
 
-        if path.startswith(self._credential_lookalikes) or _URL_OR_DOCUMENT().search(missing_part):
+        looks_like_credential = path.startswith(self._credential_lookalikes)
+        if looks_like_credential or _URL_OR_DOCUMENT().search(missing_part):
             return True
 
+        # A short secret may be part of a name by chance, so it has to match in full.
         for secret in self._known_secrets:
             is_long = len(secret) >= MIN_SECRET_CHARS
             if secret == missing_part or (is_long and secret in missing_part):

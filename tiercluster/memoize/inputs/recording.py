@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -25,7 +25,7 @@ from .named_files import CallStrings, is_specific_path
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputChecker, InputId, Kind, Root
 from .value_strings import MAX_SEARCHED, strings_in
-from .watching import Caller, Watch
+from .watching import Caller, VariableRead, Watch
 
 MAX_SETTINGS_FILES: Final = 8  # that are searched for the names of other files, for a warning
 MAX_SETTINGS_BYTES: Final = 2**14
@@ -107,20 +107,31 @@ class Recording:
             raise SerializationError(f"its files cannot be checked ({error})") from error
 
     def states(self) -> InputStates:
-        """Return the state of each input file and variable, once `collect_inputs` has run."""
-        states = InputStates(seen={}, guessed={})
+        """Return the state of each input file and variable, once `collect_inputs` has run.
+
+        The inputs that Python was seen to read are kept apart from those that we only guess at.
+        """
+        seen: dict[InputId, bytes] = {}
+        guessed: dict[InputId, bytes] = {}
+
         for path, file in self._files.items():
             if file.kind is Kind.OUTPUT:
                 continue
-            is_seen = file.kind is Kind.FILE and path in self._watch.read
-            target = states.seen if is_seen else states.guessed
+            file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-            target[InputId(file.kind, path, file.pattern)] = state
+            if file.kind is Kind.FILE and path in self._watch.read:
+                seen[file_id] = state
+            else:
+                guessed[file_id] = state
 
         for name, value in self._variables.items():
-            target = states.seen if name in self._watch.variables else states.guessed
-            target[InputId(Kind.VARIABLE, name)] = environment.value_digest(value)
-        return states
+            variable_id = InputId(Kind.VARIABLE, name)
+            if name in self._watch.variables:
+                seen[variable_id] = environment.value_digest(value)
+            else:
+                guessed[variable_id] = environment.value_digest(value)
+
+        return InputStates(seen, guessed)
 
     def secrets(self) -> dict[str, str]:
         """Return the secret environment variables that the run or its libraries read.
@@ -138,19 +149,35 @@ class Recording:
     # --- files ----------------------------------------------------------------------------------
 
     def _read_file_states(self) -> None:
-        """Read the current state of each file, and check that the run saw that same state."""
-        absolute = self._watch.absolute
-        to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
-        self._file_states = files.read_states(to_hash)
-        for file in self._files.values():
-            if file.kind not in HASHED:
-                self._file_states[absolute(file.name)] = self._read_state(file)
+        """Read the current state of each file, and make sure that the run saw that same state.
+
+        Raises:
+            SerializationError: A file changed during the run, so the result may be outdated.
+        """
+        self._file_states = self._read_current_states()
 
         # This check must come last. Otherwise, a file could change between the check and the
         # hashing, and the old result would be stored with the new hash.
+        self._check_input_files_unchanged()
+
+    def _read_current_states(self) -> dict[str, bytes]:
+        """Return the hash or other state of each of the run's files, by absolute name."""
+        absolute = self._watch.absolute
+
+        # The files whose contents are hashed are requested together, to be read in parallel.
+        to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
+        states = files.read_states(to_hash)
+
+        for file in self._files.values():
+            if file.kind not in HASHED:
+                states[absolute(file.name)] = self._read_state(file)
+        return states
+
+    def _check_input_files_unchanged(self) -> None:
+        """Raise SerializationError if a file that the run may have read has changed meanwhile."""
         for path, file in self._files.items():
-            is_input = file.kind in (Kind.FILE, Kind.SIZE_AND_TIME)
-            if is_input and self._rules.changes.has_changed(path):
+            depends_on_contents = file.kind in (Kind.FILE, Kind.SIZE_AND_TIME)
+            if depends_on_contents and self._rules.changes.has_changed(path):
                 raise SerializationError(
                     f"the file {file.name} changed while it was running; if that cannot change the "
                     f"result, pass untracked=[{os_path.basename(file.name)!r}]"
@@ -224,7 +251,8 @@ class Recording:
         if paths_named_by_item is None:
             return [all_paths] * len(items)
 
-        # Other files from the same f-string or directory belong to items outside this batch.
+        # All items depend on the files that no item names. The exception is a file that was found
+        # by the same glob (its group) as an item's file: it belongs to an item outside this batch.
         item_paths = {path for paths in paths_named_by_item for path in paths}
         item_groups = {self._files[path].group for path in item_paths} - {None}
         shared_paths = {
@@ -235,7 +263,12 @@ class Recording:
         return [sorted(shared_paths | paths) for paths in paths_named_by_item]
 
     def _find_paths_named_by_items(self, items: Sequence[Any]) -> list[set[str]] | None:
-        """Return the input files that each item refers to, or None if some item refers to none."""
+        """Return the input files that each item refers to, or None if some item refers to none.
+
+        An item refers to a file by one of its aliases. For example, the items ``"page_007"`` and
+        ``7`` both refer to ``scans/page_007.png``. A file whose name is in the code belongs to no
+        item.
+        """
         paths_by_alias = defaultdict[str, set[str]](set)
         for path, file in self._files.items():
             if not self._strings.is_named_in_code(file.name):
@@ -292,6 +325,7 @@ class Recording:
         """Yield the symbolic links among a path and its parents, except those above the project."""
         for candidate in path_and_parents(os_path.normpath(name)):
             absolute_name = self._watch.absolute(candidate)
+            # If a path equals its real path, neither it nor any of its parents is a link.
             has_more_links = self._path_of(absolute_name) != absolute_name
             if not has_more_links or not is_specific_path(absolute_name):
                 return
@@ -346,18 +380,29 @@ class Recording:
             if is_relevant and name not in environment.READ_BY_TEMPFILE:
                 values[name] = read.value
 
-        uses_environment = not _ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
+        # Searching the call's strings takes time, so skip it if it cannot add anything.
         has_skipped_reads = len(values) < len(reads)
-        if uses_environment or has_skipped_reads:
-            for name in self._strings.possible_variables():
-                if name in reads:
-                    values[name] = reads[name].value
-                elif uses_environment and self._is_named_setting(name):
-                    # A worker, or a helper that has cached its result, may have read it unseen.
-                    values[name] = os.environ.get(name)
+        if self._code_uses_environment() or has_skipped_reads:
+            values |= self._find_mentioned_variables(reads)
 
         is_excluded = self._watch.exclusions.excludes_variable
         return {name: value for name, value in values.items() if not is_excluded(name)}
+
+    def _code_uses_environment(self) -> bool:
+        return not _ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
+
+    def _find_mentioned_variables(self, reads: Mapping[str, VariableRead]) -> dict[str, str | None]:
+        """Return the values of the environment variables whose names are in the call's strings."""
+        uses_environment = self._code_uses_environment()
+
+        values = {}
+        for name in self._strings.possible_variables():
+            if name in reads:
+                values[name] = reads[name].value
+            elif uses_environment and self._is_named_setting(name):
+                # A worker, or a helper that has cached its result, may have read it unseen.
+                values[name] = os.environ.get(name)
+        return values
 
     def _is_named_setting(self, name: str) -> bool:
         return name in self._strings.all_strings and environment.may_be_setting(name)

@@ -43,21 +43,24 @@ class Relocator:
         self._project = checker.project
 
     def locations_of(self, name: str) -> Iterator[Location]:
-        """Yield each place where a run in another checkout might look for the file ``name``."""
+        """Yield each place where a colleague's copy of the project might look for a file."""
         if not os_path.isabs(name):
-            yield Location(Root.NONE, name)
+            yield Location(Root.NONE, name)  # relative to the working directory, for everyone
             return
 
-        rooted = self._relative_to_root(name)
+        # A path that the code spells out is the same for everyone. Any other was built at run time,
+        # probably from the project's directory or the user's home.
+        relative_to_root = self._relative_to_root(name)
         is_hard_coded = name.startswith(self._hard_coded_prefixes)
         if is_hard_coded:
             yield Location(Root.NONE, name)
         else:
-            yield from self._locations_of_built_path(name, rooted)
+            yield from self._locations_of_built_path(name, relative_to_root)
 
-        if self._project and rooted.root is not Root.PROJECT:
+        # A path outside the project may also be built from it, as in ``PROJECT / "../data"``.
+        if self._project and relative_to_root.root is not Root.PROJECT:
             beside_project = self._location_beside_project(
-                name, rooted, is_hard_coded=is_hard_coded
+                name, relative_to_root, is_hard_coded=is_hard_coded
             )
             if beside_project is not None:
                 yield beside_project
@@ -70,7 +73,8 @@ class Relocator:
         """
         relative_path = os_path.relpath(path, self._watch.directory or "/")
         first_segment = relative_path.partition("/")[0]
-        if first_segment not in self._first_segments:
+        may_have_been_relative = first_segment in self._first_segments  # of the call's strings
+        if not may_have_been_relative:
             return [rooted]
 
         if rooted.root is Root.PROJECT:
@@ -87,14 +91,19 @@ class Relocator:
         3. If only /a/data.csv were checked, the second script would get the result for that file.
         """
         uses_module_path = "__file__" in self._strings.identifiers
-        if not uses_module_path and (is_hard_coded or not self._knows_project_path):
+        may_start_from_project = uses_module_path or (
+            not is_hard_coded and self._knows_project_path
+        )
+        if not may_start_from_project:
             return None
 
+        # In ``../../shared/data.csv``, the first segment down is ``shared``.
         relative_path = os_path.relpath(path, self._project)
         segments_down = [segment for segment in relative_path.split("/") if segment != pardir]
         first_segment_down = segments_down[0] if segments_down else ""
 
-        # If the code spells out the way down, a colleague who has nothing there must get a miss.
+        # If the code contains that segment, and nothing else explains the path, it was built this
+        # way. A colleague who has no file there must then get a miss.
         is_built_from_home = rooted.root is Root.HOME and self._strings.uses_home_directory
         has_other_origin = is_hard_coded or is_built_from_home
         is_required = not has_other_origin and first_segment_down in self._all_segments

@@ -149,19 +149,26 @@ class Input:
 
 
 def version_input(kind: Kind, package: str) -> Input:
-    """Return an input that holds the current version of a library, or of `PYTHON`."""
+    """Describe the current version of a library, so that a later hit can tell if it has changed.
+
+    Args:
+        kind: `Kind.PICKLED` if another version must cause a miss, or `Kind.LIBRARY` if it should
+            cause only a warning.
+        package: The name by which the library is imported, or `PYTHON` for the interpreter itself.
+    """
     version = library_version(package)
-    valid_versions = {str(version)}
+    accepted_versions = {str(version)}
     if kind is Kind.LIBRARY:
         # A reader that has not imported the library knows only the version that pip reports.
-        valid_versions.add(version.installed)
+        accepted_versions.add(version.installed)
+    version_hashes = [digest_of(text)[:STATE_BYTES] for text in sorted(accepted_versions)]
 
     return Input(
         kind=kind,
         root=Root.NONE,
         name=os.fsencode(package),
-        pattern=os.fsencode(version.distributions),
-        states=tuple(digest_of(text)[:STATE_BYTES] for text in sorted(valid_versions)),
+        pattern=os.fsencode(version.distributions),  # pip's names, by which readers look it up
+        states=tuple(version_hashes),
         version=str(version),
     )
 
@@ -384,7 +391,10 @@ class InputChecker(NamedTuple):
         return [None if state is None else state[:STATE_BYTES] for state in states]
 
     def _read_state(self, wanted: Input, file_hashes: Mapping[str, bytes]) -> bytes | None:
-        """Return the current state of one input, or None if it cannot be determined."""
+        """Return a hash of the current state of one input, or None if it cannot be determined.
+
+        ``file_hashes`` has the hashes of the files' contents, which the caller has read in advance.
+        """
         name = os.fsdecode(wanted.name)
         match wanted.kind:
             case Kind.FILE | Kind.OUTPUT:
@@ -505,12 +515,17 @@ def _private_path_prefixes(project: str, home_directory: str) -> frozenset[str]:
     directories = {home_directory}
     if project:
         for path in (project, os_path.realpath(project)):
-            drive, *segments = path.rstrip("/").split("/")  # The drive is empty except on Windows.
-            depth = 2 if len(segments) > 2 else 1
-            directories.add("/".join([drive, *segments[:depth], ""]))
+            directories.add(_directory_of_owner(path))
 
     directories.discard("/")
     return frozenset(prefix for directory in directories for prefix in spellings_of(directory))
+
+
+def _directory_of_owner(project: str) -> str:
+    """Return ``/mnt/alice/`` for ``/mnt/alice/shop``, and ``/mnt/`` for ``/mnt/shop``."""
+    drive, *segments = project.rstrip("/").split("/")  # The drive is empty except on Windows.
+    depth = 2 if len(segments) > 2 else 1
+    return "/".join([drive, *segments[:depth], ""])
 
 
 def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]) -> bool:
@@ -530,6 +545,7 @@ def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]
             if prefix in text or text == prefix[:-1]:
                 return True
 
+    # The path may also be inside an object that `strings_in` cannot open, such as a table.
     encoded_prefixes = _encode_prefixes(prefixes)
     return any(prefix in sample for sample in _samples_of(buffers) for prefix in encoded_prefixes)
 

@@ -74,20 +74,22 @@ def held_strings(name: str, value: Any) -> set[HeldString]:
     For ``args = Namespace(out="a", inputs=["b"])``, "a" is held by ``out``, and "b" by no name.
     """
     named_values = {name: value}
-    has_instance_dict = type(value).__dictoffset__
+    has_instance_dict = type(value).__dictoffset__ != 0
     if has_instance_dict and _is_record_class(type(value)):
         named_values.update(islice(attributes(value).items(), MAX_SEARCHED))
 
-    strings = set()
-    nested_texts = set(strings_in(value))
+    named_strings = set()
     for holder, item in named_values.items():
         text = text_of(item)
         if text:
-            strings.add(HeldString(holder or None, text))
-            nested_texts.discard(text)
+            named_strings.add(HeldString(holder or None, text))
 
-    strings.update(HeldString(None, text) for text in nested_texts)
-    return strings
+    # All other strings are nested more deeply, as in a list.
+    named_texts = {string.text for string in named_strings}
+    nested_strings = {
+        HeldString(None, text) for text in strings_in(value) if text not in named_texts
+    }
+    return named_strings | nested_strings
 
 
 def _walk_breadth_first(
@@ -260,6 +262,7 @@ def _columns_of(value: Any) -> Iterable[Sequence[Any]]:
         values = list(islice(dict.values(value), MAX_FILES))
         return [keys, values]
 
+    # Arrays and tables of NumPy, pandas, Polars and Arrow
     for class_name in class_and_base_names(cls):
         if class_name in _TEXT_COLUMN_GETTERS:
             return islice(_TEXT_COLUMN_GETTERS[class_name](value), MAX_SEARCHED)
