@@ -428,7 +428,7 @@ class CachedCalls:
             read = self._read_with_ttl(claim.encoded_key, fetch)
         else:
             read = api.lookup(claim.encoded_key, fetch)
-        cached = yield from api.or_recompute(read, self._variants.on_unreadable_result)
+        cached: Any = yield from api.or_recompute(read, self._variants.on_unreadable_result)
 
         if cached is None:
             handle_miss = self._handle_miss(call, claim, started_at, deadline)
