@@ -248,6 +248,7 @@ def array_key(array: Any) -> list[Any]:
     The contents are given as a hash, unless the array holds Python objects.
     """
     dtype = array.dtype
+    contents: bytes | list[Any]
     if not dtype.hasobject:
         # Large arrays reuse an earlier hash of the same bytes. So do structured arrays of any size,
         # because hashing them field by field is slow.
