@@ -1,15 +1,20 @@
 """The store of `tiercluster.local`: SQLite and files, used directly by the caller's process.
 
-    embedded_store.py   `EmbeddedStore`: the entry point of this package
-    connection.py, event_loop.py   its connections, for threads and for asyncio
-    verbs.py       what each operation does to the entries
-    transfers.py   large values on their way to and from their files
-    engine.py      one for each process: threads, forks, waiting, and recovery from failures
-    eviction.py    what leaves a full cache
-    entries.py     reading and changing the tables
-    database.py    one SQLite connection, and what makes its commits trustworthy
-    directory.py   the folders, and who uses them
-    value_files.py, rows.py   the forms on disk
+From the top layer to the bottom:
+
+    embedded_store.py   `EmbeddedStore`, the entry point of this package
+    connection.py       its connection for threads
+    event_loop.py       its connection for asyncio
+    handlers.py         what each operation (get, set, delete...) does to the entries
+    transfers.py        uploads and downloads of large values
+    engine.py           locking, retries and recovery from failures, once for each process
+    eviction.py         keeps the cache within its size limit
+    entries.py          reads the tables, and changes them in transactions
+    database.py         one SQLite connection, with guards against lost commits
+    directory.py        the folders on disk
+    markers.py          the files that show which processes are using those folders
+    value_files.py      the format of the files of large values
+    rows.py             the format of the database
 
 See docs/design/local-store.md.
 """

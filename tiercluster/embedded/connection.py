@@ -1,4 +1,4 @@
-"""The `Connection` to an embedded store: it carries out operations in the caller's thread."""
+"""The blocking connection to a local cache, which runs operations in the caller's thread."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tiercluster.values.serialization import PERSISTENT
 
 from . import value_files
 from .database import Database
-from .engine import Engine, engine_of
+from .engine import Engine, get_engine
 from .entries import Transaction
-from .verbs import carry_out
+from .handlers import handle_operation
 
-MIN_WAIT_S: Final = 0.25  # even after its deadline, a call waits for a short change by others
+MIN_LOCK_TIMEOUT_S: Final = 0.25  # long enough for another process to finish a short change
 
 
-class Size:
+class SizeLimit:
     """The size limit that a client has asked for.
 
     A client applies its limit only once to each database, so that two programs with different
@@ -33,69 +33,81 @@ class Size:
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
-        self._store_id: bytes | None = None
+        self._applied_to_store_id: bytes | None = None
 
-    def apply(self, engine: Engine, wait_s: float) -> None:
-        if self._store_id == engine.store_id:
+    def apply_once(self, engine: Engine, timeout_s: float) -> None:
+        """Save the limit in the engine's database, unless that has already been done."""
+        if self._applied_to_store_id == engine.store_id:
             return
-        with suppress(Overloaded):  # the next call tries again
-            if engine.read(Database.read_state, wait_s).limit_bytes != self._size_bytes:
-                engine.write(self._set, wait_s)
-            self._store_id = engine.store_id
 
-    def _set(self, change: Transaction) -> None:
-        change.state.limit_bytes = self._size_bytes
-        change.state.tidied_at = -inf
-        change.needs_sync = True
+        with suppress(Overloaded):  # The next call tries again.
+            state = engine.run(Database.read_state, timeout_s)
+            if state.limit_bytes != self._size_bytes:
+                engine.write(self._save_limit, timeout_s)
+            self._applied_to_store_id = engine.store_id
+
+    def _save_limit(self, transaction: Transaction) -> None:
+        transaction.state.limit_bytes = self._size_bytes
+        transaction.state.size_checked_at = -inf  # This makes an eviction due at once.
+        transaction.needs_sync = True
 
 
 class EmbeddedConnection:
-    """A thread-safe connection to a local cache.
+    """A thread-safe connection to a local cache. It implements `Connection`."""
 
-    A timeout limits only the wait for a process that makes no progress. All other time extends the
-    deadline, so that a long operation leaves time for the next operation of its procedure.
-    """
+    def __init__(self, parent: Path, size_limit: SizeLimit | None) -> None:
+        self._size_limit = size_limit
+        self._counts = Counts()
+        self._is_closed = False
+        self._engine = get_engine(parent)
+        self._token = self._engine.connect()
 
-    def __init__(self, parent: Path, size: Size | None) -> None:
-        self._engine = engine_of(parent)
-        self._token = object()
-        self._engine.connections.add(self._token)
-        # The engine must not close the store in a finalizer of its own:
+        # The finalizer belongs to the connection. If the engine had one instead:
         # 1. Its last connection is dropped, and that finalizer begins to close the files.
         # 2. Weak references work until a finalizer ends, so another thread gets the same engine.
         # 3. The files are closed under that thread, and no finalizer runs a second time.
-        finalize(self, self._engine.leave, self._token, may_wait=False).atexit = False
-        self._size = size
-        self._counts = Counts()
-        self._is_closed = False
+        finalizer = finalize(self, self._engine.disconnect, self._token, may_block=False)
+        finalizer.atexit = False
 
     def call(self, operation: Operation, timeout: float) -> None:
-        if manifests := persistent_files(operation):
-            self.sync(manifests, timeout)
-        self.carry_out(operation, timeout)
+        """Run an operation, and fill in its results."""
+        if manifests := persistent_large_values(operation):
+            self.sync_files(manifests, timeout)
+        self.execute(operation, timeout)
 
-    def sync(self, manifests: list[Manifest], timeout: float) -> None:
-        """Wait until the files of these values are on disk. No lock is held meanwhile."""
-        folders = self._engine.read(lambda database: database.folders, timeout)
+    def sync_files(self, manifests: list[Manifest], timeout: float) -> None:
+        """Wait until the files of these large values are on disk. No lock is held meanwhile."""
+        folders = self._engine.run(lambda database: database.folders, timeout)
         try:
             for manifest in manifests:
                 value_files.sync(folders, manifest)
         except OSError as error:
-            raise self._engine.public_error(error) from error
+            raise self._engine.to_public_error(error) from error
 
-    def carry_out(self, operation: Operation, timeout: float) -> None:
+    def execute(self, operation: Operation, timeout: float) -> None:
+        """Apply an operation to the database, and update the connection's statistics.
+
+        ``timeout`` limits only the wait for a lock whose holder makes no progress.
+        """
         if self._is_closed:
             raise ClientClosed("the client is closed")
+
+        # Even after its deadline, a call waits briefly, so that another process can finish a write.
+        started_at = monotonic()
+        time_left_s = operation.until - started_at
+        lock_timeout_s = min(max(time_left_s, MIN_LOCK_TIMEOUT_S), timeout)
+        operation.until = started_at + lock_timeout_s
+
         engine = self._engine
-        began = monotonic()
-        wait_s = max(min(operation.until - began, timeout), min(timeout, MIN_WAIT_S))
-        operation.until = began + wait_s
-        if self._size is not None:
-            self._size.apply(engine, wait_s)
-        carry_out(engine, operation, wait_s)
+        if self._size_limit is not None:
+            self._size_limit.apply_once(engine, lock_timeout_s)
+        handle_operation(engine, operation, lock_timeout_s)
         operation.store_id = engine.store_id
-        operation.waived_s = monotonic() - began
+
+        # Postpone the deadline by the time spent, so that the caller's next operation has time too.
+        operation.waived_s = monotonic() - started_at
         operation.until += operation.waived_s
+
         hits, misses = operation.hits_and_misses()
         counts = self._counts
         counts.calls += operation.calls
@@ -107,13 +119,18 @@ class EmbeddedConnection:
 
     def close(self) -> None:
         self._is_closed = True
-        self._engine.leave(self._token, may_wait=True)
+        self._engine.disconnect(self._token, may_block=True)
 
 
-def persistent_files(operation: Operation) -> list[Manifest]:
+def persistent_large_values(operation: Operation) -> list[Manifest]:
     """Return the large values in a write that must survive a crash, and so need an fsync."""
     if not isinstance(operation, StoreOp):
         return []
-    values = zip(operation.datas, operation.flags, strict=True)
-    found = [manifest_in(data, flags) for data, flags in values if flags & PERSISTENT]
-    return list(filter(None, found))
+
+    manifests = []
+    for value, flags in zip(operation.datas, operation.flags, strict=True):
+        if flags & PERSISTENT:
+            manifest = manifest_in(value, flags)
+            if manifest is not None:  # Only large values have a manifest, which lists their files.
+                manifests.append(manifest)
+    return manifests

@@ -1,22 +1,24 @@
-"""One SQLite connection, with the guards that keep it from serving a value that has been replaced.
+"""A local cache's SQLite connection, with guards against serving a value that has been replaced.
 
 | what happens | SQLite alone | the guard |
 | --- | --- | --- |
 | a power cut | undoes the last commits | `sync` before a removal is acknowledged |
-| the log is damaged | drops its end in silence | ``synced`` names a commit that must exist |
+| the log is damaged | silently drops its end | the file ``synced`` names a commit that must exist |
 | the program copies the folder | loses its locks | `pin` holds them a second time |
 | the folder is removed | goes on with the old files | `is_current` before each use |
 
-Everything here raises `Damaged`, OSError and the errors of sqlite3.
+"The log" is SQLite's write-ahead log. Everything here may raise `CorruptionError`, OSError and the
+errors of sqlite3.
 """
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from io import FileIO
+from math import inf
 from os.path import samestat
 from pathlib import Path
 from sqlite3 import Connection  # not `connect`, whose mock in a user's test would look like damage
@@ -33,31 +35,49 @@ from tiercluster.platforms.files import sync_data
 from tiercluster.platforms.proc import has_open
 from tiercluster.platforms.range_locks import NEEDS_PINS, pin
 
-from .directory import NAME, STORE, Folders, free_bytes
-from .rows import ID_BYTES, SCHEMA, UNKNOWN_BOOT, Damaged, State, checked, read_state, with_checksum
+from .directory import DATABASE_FILE, STORE_FOLDER, CacheFolders, free_disk_bytes
+from .rows import (
+    ID_BYTES,
+    SCHEMA,
+    UNKNOWN_BOOT,
+    CacheState,
+    CorruptionError,
+    add_checksum,
+    parse_state,
+    verify_and_strip_checksum,
+)
+
+LOG_FILE: Final = f"{DATABASE_FILE}-wal"
+LOG_INDEX_FILE: Final = f"{DATABASE_FILE}-shm"
+SYNCED_FILE: Final = "synced"  # holds the number of the last commit that is known to be on disk
 
 PAGE_BYTES: Final = 4096
-CACHED_BYTES: Final = 64 * 2**20  # SQLite's page cache, in each process
-# The default size is a share of the free space, within these bounds.
-FREE_SHARE: Final = 4
-MIN_DEFAULT_BYTES: Final = 256 * 2**20
-MAX_DEFAULT_BYTES: Final = 16 * 2**30
-# The log grows to a share of the cache's size. A longer one needs fewer checkpoints, each of which
-# writes pages all over a large index. A short one is reused sooner, which is quicker than growing.
-LOG_SHARE: Final = 32
-LONGEST_LOG_SHARE: Final = 8  # if readers make the log exceed 1/8 of the cache, writers wait
-SHORT_LOG_BYTES: Final = 4 * 2**20
+PAGE_CACHE_BYTES: Final = 64 * 2**20  # in each process
+NEARLY_FULL_BYTES: Final = 16 * 2**20  # with less free space, each write checks that it has room
+
+# By default, a cache may take a quarter of the free space, within these bounds.
+FREE_SPACE_DIVISOR: Final = 4
+MIN_DEFAULT_SIZE_BYTES: Final = 256 * 2**20
+MAX_DEFAULT_SIZE_BYTES: Final = 16 * 2**30
+
+LOG_SIZE_DIVISOR: Final = 32  # the log normally grows to 1/32 of the cache's size
+OVERSIZED_LOG_DIVISOR: Final = 8  # if readers make it exceed 1/8 of the cache's size, writers wait
+SMALL_DATABASE_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
-TIGHT_BYTES: Final = 16 * 2**20  # with less free space, each change looks whether it has room
 
-# By the ending of a file's name, the byte on which a lock tells SQLite that the file is in use.
+# For each file, the offset of the byte whose lock tells SQLite that the file is in use.
 # https://www.sqlite.org/walformat.html#locking_matrix
-_IN_USE_BYTES = {"": 2**30 + 2, "-shm": 128} if NEEDS_PINS else {}
+_IN_USE_LOCK_OFFSETS = {DATABASE_FILE: 2**30 + 2, LOG_INDEX_FILE: 128} if NEEDS_PINS else {}
 _SETTINGS = f"""
-    PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA secure_delete = OFF;
-    PRAGMA synchronous = NORMAL; PRAGMA checkpoint_fullfsync = ON; PRAGMA temp_store = MEMORY;
-    PRAGMA mmap_size = 0; PRAGMA cache_size = {CACHED_BYTES // PAGE_BYTES};
+    PRAGMA trusted_schema = OFF;
+    PRAGMA cell_size_check = ON;
+    PRAGMA secure_delete = OFF;
+    PRAGMA synchronous = NORMAL;
+    PRAGMA checkpoint_fullfsync = ON;
+    PRAGMA temp_store = MEMORY;
+    PRAGMA mmap_size = 0;
+    PRAGMA cache_size = {PAGE_CACHE_BYTES // PAGE_BYTES};
     PRAGMA max_page_count = {2**32 - 2};  -- a damaged page number above it reads as a full disk
 """
 
@@ -66,76 +86,105 @@ class Database:
     """An open SQLite database of a local cache, for one thread at a time.
 
     Attributes:
-        state: The global counters, as this process has last read or written them.
-        hits: The read counts that no transaction has recorded yet, by the entry's position.
-        report_at: The store's time at which those counts get a transaction of their own.
-        log_bytes: The size of the write-ahead log that triggers a checkpoint.
-        is_disk_tight: Less than TIGHT_BYTES were free at the last `fit_log`.
-        is_log_too_long: The log exceeded its share of the cache at the last `is_current`.
+        state: The cache's global state, as this process last read or wrote it.
+        pending_hits: The hit counts that no transaction has saved yet, by the entry's position.
+        flush_hits_at: When those counts get a transaction of their own, on the cache's clock.
+        log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
+        is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
+        is_log_oversized: Whether the log was far too large at the last `is_current`.
     """
 
-    def __init__(self, folders: Folders) -> None:
+    def __init__(self, folders: CacheFolders) -> None:
         self.folders = folders
-        self.hits: dict[int, int] = {}
+        self.pending_hits: dict[int, int] = {}
+        self.flush_hits_at = inf
+        self.log_limit_bytes = 0
+        self.is_disk_nearly_full = False
+        self.is_log_oversized = False
         self.compressor = ZstdCompressor(level=1)
         self.decompressor = ZstdDecompressor()
-        self._boot = _boot()
-        self._path = folders.directory.name / STORE / NAME
-        self._log_path = f"{self._path}-wal"
-        self._index_path = f"{self._path}-shm"
-        self.log_bytes = 0
-        self.is_disk_tight = False
-        self.is_log_too_long = False
-        with ExitStack() as opened:
-            self._open(opened)
-            self._opened = opened.pop_all()
-        self.report_at = float("inf")
 
-    def _open(self, opened: ExitStack) -> None:
+        self._boot = _hash_boot_id()
+        self._path = folders.directory.name / STORE_FOLDER / DATABASE_FILE
+        self._log_path = f"{self._path}-wal"
+        self._log_index_path = f"{self._path}-shm"
+
+        # If opening fails halfway, the stack closes whatever is already open.
+        with ExitStack() as resources:
+            self._open(resources)
+            self._resources = resources.pop_all()
+
+    def _open(self, resources: ExitStack) -> None:
+        """Open the database, and raise `CorruptionError` unless its contents can be trusted."""
         store = self.folders.store
         check_formats(store)
-        if not {NAME, "synced"}.issubset(os.listdir(store)):
-            raise Damaged("a file is missing")
-        self._mark = opened.enter_context(FileIO(store / "synced", "r+"))
-        synced = self.synced_commit()  # before the state, which others may advance meanwhile
-        # Close these last, since closing a file drops SQLite's locks on it.
-        pinned = opened.enter_context(ExitStack())
-        self.sql = opened.enter_context(closing(_connect(self._path)))
+        if not {DATABASE_FILE, SYNCED_FILE}.issubset(os.listdir(store)):
+            raise CorruptionError("a file is missing")
+
+        # Read this before the database's state, because other processes may advance both.
+        self._synced_file = resources.enter_context(FileIO(store / SYNCED_FILE, "r+"))
+        synced_commit = self.read_synced_commit()
+
+        self._open_connection(resources)
+        self._log_file = OpenFile(store / LOG_FILE, os.O_RDWR)  # `sync` may use it after `close`
+        self._log_stat = self._log_file.stat()
+        self._log_index_stat = os.stat(store / LOG_INDEX_FILE)
+
+        # An exact comparison ensures that a view or a trigger planted by an attacker never runs.
+        expected_schema = [(statement,) for statement in SCHEMA]
+        if self.query("SELECT sql FROM sqlite_master") != expected_schema:
+            raise CorruptionError("it has other tables")
+        if self.read_state().commit_number < synced_commit:
+            raise CorruptionError(
+                "it has lost changes that were on disk, or was copied during a write"
+            )
+
+        self.adjust_log_limit()
+
+    def _open_connection(self, resources: ExitStack) -> None:
+        """Connect to SQLite, and duplicate the locks by which it marks its files as in use.
+
+        A process loses SQLite's own locks when it closes any descriptor of those files, for example
+        after copying the folder. The duplicates survive that.
+        """
+        store = self.folders.store
+
+        # For the same reason, our descriptors must be closed after the connection is.
+        closed_last = resources.enter_context(ExitStack())
+
+        self.sql = resources.enter_context(closing(_connect(self._path)))
         self.sql.executescript(_SETTINGS)
         if self.query("PRAGMA journal_mode") != [(b"wal",)]:
-            raise Damaged("it has no log")
-        _check_opened(store / NAME, store / f"{NAME}-wal", store / f"{NAME}-shm")
-        for ending, offset in _IN_USE_BYTES.items():
-            file = pinned.enter_context(FileIO(store / f"{NAME}{ending}", "r+"))
-            opened.enter_context(pin(file.fileno(), offset))
-        self._log = OpenFile(store / f"{NAME}-wal", os.O_RDWR)  # `sync` may outlast `close`
-        self._log_status = self._log.stat()
-        self._index_status = os.stat(store / f"{NAME}-shm")
-        if self.query("SELECT sql FROM sqlite_master") != [(text,) for text in SCHEMA]:
-            raise Damaged("it has other tables")  # so a planted view or trigger never runs
-        if self.read_state().commit < synced:
-            raise Damaged("it has lost changes that were on disk, or was copied during a write")
-        self.fit_log()
+            raise CorruptionError("it has no log")
+        _verify_opened_files(store / DATABASE_FILE, store / LOG_FILE, store / LOG_INDEX_FILE)
+
+        for file_name, lock_offset in _IN_USE_LOCK_OFFSETS.items():
+            file = closed_last.enter_context(FileIO(store / file_name, "r+"))
+            resources.enter_context(pin(file.fileno(), lock_offset))
 
     def close(self) -> None:
-        """Close the connection. If it was the last, SQLite checkpoints the log and syncs."""
+        """Close the connection. If it was the last one, SQLite checkpoints the log and syncs."""
         with suppress(OSError, sqlite3.Error):
-            self._opened.close()
+            self._resources.close()
 
     def is_current(self) -> bool:
         """Return whether the open database files are still those in the cache's directory.
 
-        They are not if the cache was removed, moved, or replaced because of damage.
+        They are not if the cache was removed, moved, or replaced because of damage. This also
+        updates ``is_log_oversized``, which saves a second system call.
         """
         try:
-            status = os.stat(self._log_path)
-            index_status = os.stat(self._index_path)
+            log_stat = os.stat(self._log_path)
+            index_stat = os.stat(self._log_index_path)
         except FileNotFoundError:
             return False
-        self.is_log_too_long = status.st_size > self.state.limit_bytes // LONGEST_LOG_SHARE
-        return samestat(status, self._log_status) and samestat(index_status, self._index_status)
 
-    def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
+        self.is_log_oversized = log_stat.st_size > self.state.limit_bytes // OVERSIZED_LOG_DIVISOR
+        return samestat(log_stat, self._log_stat) and samestat(index_stat, self._log_index_stat)
+
+    def query(
+        self, statement: str, parameters: Sequence[object] | Mapping[str, object] = ()
+    ) -> list[Any]:
         """Run an SQL statement, and return all its rows.
 
         They are fetched at once, because an open cursor would make later reads see old values.
@@ -144,103 +193,124 @@ class Database:
 
     # --- the state ------------------------------------------------------------------------------
 
-    def read_state(self) -> State:
-        """Read the database's global counters into ``state``, and advance their clock to now."""
-        [(packed,)] = self.query("SELECT max(packed) FROM state")
-        state = read_state(packed)
-        clocks = self._boot, monotonic(), unix_time()
-        state.time = state.time_at(*clocks)
-        state.boot, state.uptime, state.unix_time = clocks
+    def read_state(self) -> CacheState:
+        """Read the cache's global state into ``self.state``, and advance its clock to now."""
+        # With max(), there is exactly one result even if the table is damaged.
+        [(packed_state,)] = self.query("SELECT max(packed) FROM state")
+        state = parse_state(packed_state)
+        state.advance_clock(self._boot, monotonic(), unix_time())
         self.state = state
         return state
 
     def now(self) -> float:
-        """Return the store's own time in seconds, which never goes back, even across reboots."""
+        """Return the cache's own time in seconds, which never goes back, even across reboots."""
         return self.state.time + (monotonic() - self.state.uptime)
 
     def used_bytes(self) -> int:
-        """Return the disk space of the database's pages and of the large values' files."""
-        return self._paged_bytes() + self.state.file_bytes
+        """Return the disk space that the database's pages and the files of large values take."""
+        return self._database_bytes() + self.state.file_bytes
 
-    def _paged_bytes(self) -> int:
-        [(pages,)] = self.query("PRAGMA page_count")
-        return int(pages) * PAGE_BYTES
+    def _database_bytes(self) -> int:
+        """Return the size of the database, including pages that are so far only in the log."""
+        [(page_count,)] = self.query("PRAGMA page_count")
+        return int(page_count) * PAGE_BYTES
 
-    def keep_reserve(self) -> None:
-        self.folders.keep_reserve(self._paged_bytes())
+    def refill_reserve(self) -> None:
+        """Resize the file that reserves space for a full disk, to suit the database's size."""
+        self.folders.refill_reserve(self._database_bytes())
 
     # --- the log --------------------------------------------------------------------------------
 
     def sync(self) -> None:
         """Wait until all commits so far are on disk. This needs no lock of any kind."""
-        sync_data(self._log.descriptor)
+        sync_data(self._log_file.descriptor)
 
-    def synced_commit(self) -> int:
+    def read_synced_commit(self) -> int:
         """Return the number of the last commit that is known to be on disk."""
-        self._mark.seek(0)
-        return int.from_bytes(checked(self._mark.read(PAGE_BYTES)))
+        self._synced_file.seek(0)
+        contents = self._synced_file.read(PAGE_BYTES)
+        return int.from_bytes(verify_and_strip_checksum(contents))
 
-    def note_synced(self, state: State) -> None:
+    def record_synced_commit(self, state: CacheState) -> None:
         """Record that the commit with this state is on disk. This needs the directory's lock."""
-        if state.id == self.state.id and state.commit > self.synced_commit():
-            self._mark.seek(0)
-            self._mark.write(_mark_of(state.commit))
+        is_same_database = state.id == self.state.id  # It may have been replaced since the commit.
+        if is_same_database and state.commit_number > self.read_synced_commit():
+            self._synced_file.seek(0)
+            self._synced_file.write(_pack_commit_number(state.commit_number))
 
-    def fit_log(self) -> None:
-        """Set the size at which SQLite checkpoints its write-ahead log.
+    def adjust_log_limit(self) -> None:
+        """Choose the size at which SQLite checkpoints its write-ahead log.
 
-        It depends on the cache's size limit, the database's size, and the free disk space.
+        A long log needs fewer checkpoints, each of which writes pages all over a large index. A
+        short log is reused sooner, which is faster than growing the file. So the limit grows with
+        the database, as far as the cache's size and the free disk space allow.
         """
-        left_bytes = self.folders.free_bytes()
-        self.is_disk_tight = left_bytes < TIGHT_BYTES
-        size_bytes = min(
-            self.folders.limit_to_memory(self.state.limit_bytes) // LOG_SHARE,
-            max(self._paged_bytes(), SHORT_LOG_BYTES),
-            max(left_bytes // FREE_SHARE, MIN_LOG_BYTES),
-            MAX_LOG_BYTES,
-        )
-        if size_bytes != self.log_bytes:
-            self.query(f"PRAGMA wal_autocheckpoint = {size_bytes // PAGE_BYTES}")
-            self.query(f"PRAGMA journal_size_limit = {size_bytes * 5 // 4}")
-            self.log_bytes = size_bytes
+        free_bytes = self.folders.free_bytes()
+        self.is_disk_nearly_full = free_bytes < NEARLY_FULL_BYTES
 
-    def shrink(self) -> bool:
-        """Checkpoint and truncate SQLite's write-ahead log; return False if a reader blocks it.
+        cache_limit_bytes = self.folders.cap_to_memory_limit(self.state.limit_bytes)
+        wanted_bytes = max(self._database_bytes(), SMALL_DATABASE_LOG_BYTES)
+        allowed_by_cache_size = cache_limit_bytes // LOG_SIZE_DIVISOR
+        allowed_by_free_space = max(free_bytes // FREE_SPACE_DIVISOR, MIN_LOG_BYTES)
+        limit_bytes = min(wanted_bytes, allowed_by_cache_size, allowed_by_free_space, MAX_LOG_BYTES)
 
-        This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
-        corrupt the database.
+        if limit_bytes != self.log_limit_bytes:
+            self.query(f"PRAGMA wal_autocheckpoint = {limit_bytes // PAGE_BYTES}")
+            # The margin keeps SQLite from truncating the file whenever it is slightly too long.
+            self.query(f"PRAGMA journal_size_limit = {limit_bytes * 5 // 4}")
+            self.log_limit_bytes = limit_bytes
+
+    def truncate_log(self) -> bool:
+        """Checkpoint and truncate SQLite's write-ahead log. Return False if a reader prevents that.
+
+        This needs the directory's lock: before SQLite 3.51.3, a checkpoint that ran at the same
+        time as a write could corrupt the database.
         """
         [(is_busy, _, _)] = self.query("PRAGMA wal_checkpoint(TRUNCATE)")
         return not is_busy
 
 
 def create_database(folder: Path) -> None:
-    """Write the files of an empty database."""
-    share_bytes = free_bytes(folder) // FREE_SHARE
-    limit_bytes = min(max(share_bytes, MIN_DEFAULT_BYTES), MAX_DEFAULT_BYTES)
-    state = State(os.urandom(ID_BYTES), limit_bytes, _boot(), monotonic(), unix_time())
-    (folder / NAME).touch()
-    with closing(_connect(folder / NAME)) as sql:
-        _check_opened(folder / NAME)
+    """Write the files of an empty database into a folder that nobody else uses yet."""
+    state = CacheState(
+        id=os.urandom(ID_BYTES),
+        limit_bytes=_default_size_limit(folder),
+        boot=_hash_boot_id(),
+        uptime=monotonic(),
+        unix_time=unix_time(),
+    )
+
+    path = folder / DATABASE_FILE
+    path.touch()
+    with closing(_connect(path)) as sql:
+        _verify_opened_files(path)
+        # A half-written folder is never used, so one sync at the end is enough.
         sql.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         sql.executescript(f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = FULL")
         sql.executescript(b";".join(SCHEMA).decode())
         sql.execute("INSERT INTO state VALUES (?)", (state.pack(),))
         sql.executescript("PRAGMA journal_mode = WAL")
-    with FileIO(folder / NAME, "r+") as file:
+
+    with FileIO(path, "r+") as file:
         sync_data(file.fileno())
-    replace_file(folder / "synced", _mark_of(0))
+    replace_file(folder / SYNCED_FILE, _pack_commit_number(0))
+
+
+def _default_size_limit(folder: Path) -> int:
+    """Return the size limit of a new cache: a share of the free space, within fixed bounds."""
+    share_bytes = free_disk_bytes(folder) // FREE_SPACE_DIVISOR
+    return min(max(share_bytes, MIN_DEFAULT_SIZE_BYTES), MAX_DEFAULT_SIZE_BYTES)
 
 
 def _connect(path: Path) -> Connection:
-    """Open an existing file. The connection never waits for a lock."""
+    """Open an existing database file. The connection never waits for a lock."""
     uri = f"{path.as_uri()}?mode=rw"
     sql = Connection(uri, timeout=0, isolation_level=None, check_same_thread=False, uri=True)
     sql.text_factory = bytes
     return sql
 
 
-def _check_opened(*paths: Path) -> None:
+def _verify_opened_files(*paths: Path) -> None:
     """Raise FileNotFoundError unless SQLite has opened exactly these files.
 
     SQLite resolves links, so it opens files by their ordinary path, where another user may have
@@ -250,10 +320,11 @@ def _check_opened(*paths: Path) -> None:
         raise FileNotFoundError("it was replaced while it was being opened")
 
 
-def _mark_of(commit: int) -> bytes:
-    return with_checksum(commit.to_bytes(8))
+def _pack_commit_number(commit_number: int) -> bytes:
+    return add_checksum(commit_number.to_bytes(8))
 
 
-def _boot() -> int:
-    name = boot_id()
-    return xxh3_64_intdigest(name.encode()) if name else UNKNOWN_BOOT
+def _hash_boot_id() -> int:
+    """Return a number that changes whenever the machine restarts, or UNKNOWN_BOOT."""
+    boot = boot_id()
+    return xxh3_64_intdigest(boot.encode()) if boot else UNKNOWN_BOOT

@@ -1,4 +1,4 @@
-"""The folders of an embedded store, and the processes that use them.
+"""The folders of a local cache on disk: their lock, their free space, and the processes using them.
 
     DIRECTORY/tiercluster-UID/     see `LocalDirectory`
         lock        held during each change
@@ -6,11 +6,11 @@
         store/
             formats, cache.db, cache.db-wal, cache.db-shm
             synced      see `Database`
-            reserve     given up on a full disk, because even a delete needs room in the log
+            reserve     deleted on a full disk, because even an eviction needs space in the log
             files/      the large values
-        damaged/    the last store that was set aside, without its files
+        damaged/    the last store that was found damaged, without its large values
 
-Everything here raises OSError.
+Everything here may raise OSError.
 """
 
 from __future__ import annotations
@@ -18,378 +18,310 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import re
 import shutil
-import stat
-import threading
-import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from io import FileIO
-from math import inf
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from filelock import lock_descriptor
-from xxhash import xxh3_64_hexdigest
 
-from tiercluster.common.clock import monotonic
-from tiercluster.common.files import OpenFile, sync_directory
+from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import record_formats
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.operations.local_directory import COPIES, TAGS, LocalDirectory
 from tiercluster.platforms.cgroups import read_memory_limit
-from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import allocate
-from tiercluster.platforms.machines import host_name, is_in_memory, is_own_disk, machine_id
+from tiercluster.platforms.machines import is_in_memory
 from tiercluster.values.headroom import RESERVE_BYTES as MEMORY_RESERVE_BYTES
+
+from .markers import (
+    MARKER_EXPIRY_S,
+    PROCESS_MARKER_GLOB,
+    HeartbeatMarker,
+    Marker,
+    ProcessIdentity,
+    has_heartbeat_expired,
+    is_marker_held,
+)
 
 T = TypeVar("T")
 
-# The reserve has a least size, and grows by a share of the database, up to a limit.
-RESERVE_BYTES: Final = 2**19
-RESERVE_SHARE: Final = 32
-MAX_RESERVE_BYTES: Final = 8 * 2**20
-MIN_SPARE_BYTES: Final = 2 * 2**20  # the least that an eviction on a full disk frees
-MARKER_TRIES: Final = 1000
-MARKER_PAUSE_S: Final = 0.005
-MARKER_RENEWAL_S: Final = 30.0
-MARKER_EXPIRY_S: Final = 15 * 60.0  # also covers the difference between the clocks of two hosts
-MEMORY_SHARE: Final = 4  # a cache on a tmpfs takes at most a quarter of the memory limit
-NAME: Final = "cache.db"
-STORE: Final = "store"
-DAMAGED: Final = "damaged"
+STORE_FOLDER: Final = "store"
+DAMAGED_FOLDER: Final = "damaged"
+DATABASE_FILE: Final = "cache.db"
+RESERVE_FILE: Final = "reserve"
+
+# The reserve file has a base size, plus 1/32 of the database's size up to a limit.
+BASE_RESERVE_BYTES: Final = 2**19
+EXTRA_RESERVE_DIVISOR: Final = 32
+MAX_EXTRA_RESERVE_BYTES: Final = 8 * 2**20
+MIN_HEADROOM_BYTES: Final = 2 * 2**20  # the least space that the cache tries to leave free
+MEMORY_LIMIT_DIVISOR: Final = 4  # a cache on a tmpfs takes at most a quarter of the memory limit
+UNKNOWN_FREE_BYTES: Final = 2**60  # assumed if a file system does not report its size
 
 _log = logging.getLogger("tiercluster")
 
 
-class Locked(Exception):
-    """Another process is changing the store."""
+class LockBusy(Exception):
+    """Another process is changing the cache, so the caller should try again shortly."""
 
 
-class Marker:
-    """An empty, locked file that shows work in progress. The lock ends if the process dies.
-
-    Attributes:
-        valid_until: The time on the monotonic clock until which others surely respect the marker.
-    """
-
-    valid_until = inf
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        for _ in range(MARKER_TRIES):  # until it is locked, others may take it for abandoned
-            self._file = OpenFile(path)
-            if lock_descriptor(self._file.descriptor, blocking=False) and self._file.is_in_place:
-                return
-            self._file.close()
-            time.sleep(MARKER_PAUSE_S)
-        raise BlockingIOError(errno.EAGAIN, "another process keeps a new file locked")
-
-    def remove(self) -> None:
-        self._file.close()
-        with suppress(OSError):
-            self.path.unlink()
-
-
-class RenewedMarker(Marker):
-    """A marker for a disk that other hosts may share. They cannot see its lock, but only its age.
-
-    A thread keeps the file's modification time recent, even while the program is idle.
-    """
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
-        self.valid_until = monotonic() + MARKER_EXPIRY_S / 2
-        self._in_use = threading.Lock()  # unlike an Event, it is safe to release in a finalizer
-        self._in_use.acquire()
-        self._thread = threading.Thread(target=self._renew, name="tiercluster-marker", daemon=True)
-        with suppress(RuntimeError):  # without a thread, the engine replaces the marker in time
-            self._thread.start()
-
-    def _renew(self) -> None:
-        while not self._in_use.acquire(timeout=MARKER_RENEWAL_S):
-            now = monotonic()
-            with suppress(OSError):
-                os.utime(self.path)
-                self.valid_until = now + MARKER_EXPIRY_S / 2
-
-    def remove(self) -> None:
-        with suppress(RuntimeError):  # removed twice, never started, or in the thread itself
-            self._in_use.release()
-            self._thread.join(timeout=1.0)  # Python warns of a fork while other threads exist
-        super().remove()
-
-
-def _has_expired(marker: Path) -> bool:
-    """Return whether a process on another host has ceased to renew its marker."""
-    # Shared file systems cache a file's times. Changing an attribute makes them ask the server.
-    with suppress(OSError):
-        marker.chmod(0o600)
-
-    try:
-        return time.time() - marker.lstat().st_mtime > MARKER_EXPIRY_S
-    except FileNotFoundError:
-        return True
-
-
-def is_marked(path: Path) -> bool:
-    """Return whether a live process holds a `Marker` at this path. Remove an abandoned marker."""
-    # Only whoever has locked the file that is at the path may remove it. Otherwise:
-    # 1. We find a new marker before it is locked, and take it for abandoned.
-    # 2. Its process notices that, and makes another at the same path.
-    # 3. We remove that one, and the work that it stands for is unprotected.
-    with suppress(FileNotFoundError):
-        if not stat.S_ISREG(path.lstat().st_mode):
-            return False
-        with closing(OpenFile(path, os.O_RDONLY)) as file:
-            if not lock_descriptor(file.descriptor, blocking=False) or not file.is_in_place:
-                return True
-            with suppress(PermissionError):  # Windows may refuse while the file is open
-                path.unlink()
-                return False
-        with suppress(PermissionError):
-            path.unlink()
-    return False
-
-
-class User(NamedTuple):
-    """Identifies a process that has the store open. The fields form its marker's file name.
+class CacheFolders:
+    """The opened directory of a local cache. Its paths are valid for as long as this object exists.
 
     Attributes:
-        mount: A hash of the boot and the mounted file system. Processes with the same mount share
-            their file locks and their cached pages.
-        view: A hash of the mount and the folder's inode.
-        disk: "own" if no other machine can have mounted that file system, else "unknown".
+        store: The folder with the database.
+        files: The folder with the files of large values.
     """
-
-    host: str
-    machine: str
-    boot: str
-    mount: str
-    view: str
-    disk: str
-    random: str
-
-    @classmethod
-    def here(cls, folder: Path) -> User:
-        host = re.sub(r"[^A-Za-z0-9-]", "-", host_name())[:64]
-        machine = _hashed(host, machine_id())
-        boot = _hashed(boot_id() or machine)
-        status = folder.stat()
-        mount = _hashed(boot, status.st_dev)
-        view = _hashed(mount, status.st_ino)
-        disk = "own" if is_own_disk(folder) else "unknown"
-        return cls(host, machine, boot, mount, view, disk, os.urandom(8).hex())
-
-    def has_outlived(self, other: User) -> bool:
-        """Return whether the marker file of ``other``, from another folder or boot, is stale.
-
-        Each process that opens the cache creates such a file to show that the cache is in use. The
-        file is certainly stale if it was copied or moved here, or if its machine has restarted.
-        """
-        has_restarted = self.machine == other.machine and self.boot != other.boot
-        return has_restarted or self.mount == other.mount or self.disk == other.disk == "own"
-
-
-def _hashed(*facts: object) -> str:
-    return xxh3_64_hexdigest(repr(facts).encode())
-
-
-class Folders:
-    """The paths in an opened directory. They are valid for as long as this object exists."""
 
     def __init__(self, directory: LocalDirectory) -> None:
-        """Create the directory if need be. Raise Unavailable if it is no place for a cache."""
-        if foreign := directory.foreign_cache():
-            _log.warning("local() begins with an empty cache: %s", foreign)
+        """Open the directory, creating it if needed. Raise Unavailable if it is not usable."""
+        foreign_cache_notice = directory.foreign_cache()
+        if foreign_cache_notice:
+            _log.warning("local() begins with an empty cache: %s", foreign_cache_notice)
+
         directory.prepare()
         self.directory = directory.held()
-        self._top = self.directory.path
-        self._lock = str(self._top / "lock")
-        self._holder: FileIO | None = None
-        self._users = self._top / "users"
-        self.store = self._top / STORE
+        self._root = self.directory.path
+        self.store = self._root / STORE_FOLDER
         self.files = self.store / "files"
-        self._me = User.here(self._top)
-        self._is_in_memory = is_in_memory(self._top)
-        self._contain()
+        self._process_markers = self._root / "users"
+        self._lock_path = str(self._root / "lock")
+        self._lock_file: FileIO | None = None
+        self._identity = ProcessIdentity.for_this_process(self._root)
+        self._is_tmpfs = is_in_memory(self._root)
 
-    def locked(self, work: Callable[[], T]) -> T:
-        """Call ``work`` under the directory's lock. Raise `Locked` if another process holds it."""
-        if self._holder is not None and not self._holder.closed:
-            return work()
-        # The lock ends with the file, which C code closes: no KeyboardInterrupt can skip that.
-        with FileIO(self._lock, "a") as file:
-            if not lock_descriptor(file.fileno(), blocking=False):
-                raise Locked
-            self._holder = file
-            return work()
+        self._remove_links()
 
-    def _contain(self) -> None:
+    def run_locked(self, function: Callable[[], T]) -> T:
+        """Call a function under the directory's write lock, and return its result.
+
+        The lock is reentrant. If another process holds it, `LockBusy` is raised at once.
+        """
+        is_already_locked = self._lock_file is not None and not self._lock_file.closed
+        if is_already_locked:
+            return function()
+
+        # Closing the file releases the lock. That is C code, which Ctrl-C cannot skip.
+        with FileIO(self._lock_path, "a") as lock_file:
+            if not lock_descriptor(lock_file.fileno(), blocking=False):
+                raise LockBusy
+            self._lock_file = lock_file
+            return function()
+
+    # --- links ----------------------------------------------------------------------------------
+
+    def _remove_links(self) -> None:
         """Remove symbolic links from the cache's directory, and replace hard links by copies.
 
         A restored archive or a copy may have brought them, and writes must not reach files outside.
-
-        The folder ``files`` is skipped, since no link is followed there.
         """
-        skipped = self.files, self._top / COPIES, self._top / DAMAGED
-        for path in ways_out(self._top, skipped):
+        # No link is ever followed in these folders.
+        skipped_folders = [self.files, self._root / COPIES, self._root / DAMAGED_FOLDER]
+
+        for path in ways_out(self._root, skipped_folders):
             if not is_hard_link(path):
                 cut_off(path)
 
-        def shared_files() -> list[Path]:
-            # A store that is in use has begun without hard links. So this is the origin of a copy,
-            # and its users would go on with the files that we replace.
-            found = list(ways_out(self.store, skipped))
-            return found if found and not self.count_users() else []
-
-        def unshare() -> None:
-            for path in shared_files():
+        def replace_hard_links() -> None:
+            for path in self._find_replaceable_hard_links(skipped_folders):
                 cut_off(path)
 
-        if shared_files():
-            self.locked(unshare)  # the origin has the same lock, so it is not changed meanwhile
+        if self._find_replaceable_hard_links(skipped_folders):
+            # The lock file is hard-linked too, so the other cache cannot change while we copy.
+            self.run_locked(replace_hard_links)
 
-    # --- users ----------------------------------------------------------------------------------
+    def _find_replaceable_hard_links(self, skipped_folders: list[Path]) -> list[Path]:
+        """Return the hard-linked files of the database, unless some process has it open."""
+        hard_links = list(ways_out(self.store, skipped_folders))
 
-    def enter(self) -> Marker:
+        # A database has no hard links when it is opened. If it is in use, it is therefore the
+        # original of a later copy, and its processes would go on using the files that we replace.
+        if hard_links and self.count_processes() > 0:
+            return []
+        return hard_links
+
+    # --- processes ------------------------------------------------------------------------------
+
+    def register_process(self) -> Marker:
         """Create a marker file that shows that this process has the cache open, and return it.
 
-        Raise Unavailable if another host may have it open, because SQLite's write-ahead log needs
-        the shared memory and locks of one kernel. Each host adds its marker before it looks for
-        others, so of two that come at once, at most one stays.
+        Raises:
+            Unavailable: Another host may have the cache open. SQLite's write-ahead log works only
+                between processes that share the memory and the locks of one kernel.
         """
-        self._users.mkdir(exist_ok=True)
-        path = self._users / ".".join(self._me)
-        marker = Marker(path) if self._me.disk == "own" else RenewedMarker(path)
+        self._process_markers.mkdir(exist_ok=True)
+        path = self._process_markers / self._identity.file_name
+        marker = Marker(path) if self._identity.has_private_disk else HeartbeatMarker(path)
+
+        # Each host adds its marker before it looks for others. So if two hosts arrive at once, at
+        # least one of them sees the other.
         try:
-            self.count_users()
+            self.count_processes()  # This raises if it finds another host.
         except BaseException:
             marker.remove()
             raise
         return marker
 
-    def count_users(self) -> int:
-        """Count the live processes that have the cache open, and remove dead ones' marker files.
+    def count_processes(self) -> int:
+        """Count the processes that have the cache open, and remove the markers of dead processes.
 
-        Raise Unavailable if a process on another host may have it open.
+        Raises:
+            Unavailable: A process on another host may have the cache open.
         """
         count = 0
-        for path in self._users.glob(".".join("*" * len(User._fields))):
-            other = User(*path.name.split(".", len(User._fields) - 1))
-            if other.view == self._me.view:
-                count += 1 if is_marked(path) else 0
-            elif self._me.has_outlived(other) or (other.disk != "own" and _has_expired(path)):
+        for path in self._process_markers.glob(PROCESS_MARKER_GLOB):
+            owner = ProcessIdentity.from_file_name(path.name)
+            if owner.folder == self._identity.folder:
+                # The owner shares our file locks, so its lock tells whether it is still alive.
+                if is_marker_held(path):
+                    count += 1
+            elif self._is_foreign_marker_stale(path, owner):
                 path.unlink(missing_ok=True)
             else:
                 raise Unavailable(
-                    f"{self.directory.parent} is in use on the host {other.host}, and a local "
+                    f"{self.directory.parent} is in use on the host {owner.host}, and a local "
                     "cache serves one machine: choose a directory on a local disk, or run a "
                     "cluster. If no program uses it any more, wait "
                     f"{MARKER_EXPIRY_S / 60:.0f} minutes, or remove {self.directory.name}/users"
                 )
         return count
 
+    def _is_foreign_marker_stale(self, path: Path, owner: ProcessIdentity) -> bool:
+        """Return whether a marker from another host, boot or folder is merely left over."""
+        if self._identity.can_rule_out(owner):
+            return True
+
+        # Only the markers on possibly shared disks have a heartbeat.
+        return not owner.has_private_disk and has_heartbeat_expired(path)
+
     # --- the store as a whole -------------------------------------------------------------------
 
-    def create_store(self, fill: Callable[[Path], None]) -> None:
+    def create_store(self, write_database: Callable[[Path], None]) -> None:
         """Atomically create the folder for the cache's database and files, unless it exists.
 
-        ``fill`` writes the database into a temporary folder, which is then renamed. The caller must
+        ``write_database`` is called with a temporary folder, which is then renamed. The caller must
         hold the directory's lock.
         """
         if self.store.exists():
             return
-        new = self.store.with_suffix(".new")
-        shutil.rmtree(new, ignore_errors=True)
-        (new / self.files.name).mkdir(parents=True)
-        for name, text in TAGS.items():
-            with suppress(FileExistsError), open(self._top / name, "x") as file:
-                file.write(text)
-        fill(new)
-        record_formats(new, ("embedded", "parts", "values"))
-        new.rename(self.store)
-        sync_directory(self._top)
-        self.keep_reserve(0)
 
-    def set_aside(self, why: object) -> None:
-        """Move a damaged store to ``damaged/``, and log a warning. This needs the lock."""
-        aside = self._top / DAMAGED
-        shutil.rmtree(aside, ignore_errors=True)
-        shutil.move(self.store, aside)  # a folder in the image of a container cannot be renamed
-        sync_directory(self._top)
+        new_store = self.store.with_suffix(".new")
+        shutil.rmtree(new_store, ignore_errors=True)  # A crash may have left it behind.
+        (new_store / self.files.name).mkdir(parents=True)
+
+        # These files tell tools such as backup programs and Git to skip the directory.
+        for file_name, text in TAGS.items():
+            with suppress(FileExistsError), open(self._root / file_name, "x") as file:
+                file.write(text)
+
+        write_database(new_store)
+        record_formats(new_store, ("embedded", "parts", "values"))
+        new_store.rename(self.store)
+        sync_directory(self._root)
+        self.refill_reserve(database_bytes=0)
+
+    def quarantine_store(self, error: Exception) -> None:
+        """Move a damaged database out of the way, so that the cache starts empty, and warn.
+
+        Only the latest damaged database is kept. The caller must hold the directory's lock.
+        """
+        destination = self._root / DAMAGED_FOLDER
+        shutil.rmtree(destination, ignore_errors=True)
+        shutil.move(self.store, destination)  # `rename` fails for a folder in a container's image.
+        sync_directory(self._root)
+
         _log.warning(
             "the local cache is damaged (%s), so it begins anew; its database was moved to %s, "
             "which you can remove",
-            str(why),
-            self.directory.name / DAMAGED,
+            str(error),
+            self.directory.name / DAMAGED_FOLDER,
         )
-        shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
-    def keep_reserve(self, paged_bytes: int | None = None) -> None:
+        # The large values take much space, and are useless without their database.
+        shutil.rmtree(destination / self.files.name, ignore_errors=True)
+
+    # --- free space -----------------------------------------------------------------------------
+
+    def refill_reserve(self, database_bytes: int | None = None) -> None:
         """Resize the filler file that is deleted on a full disk, so that eviction can still write.
 
-        It also covers the database's growth when SQLite first checkpoints its write-ahead log.
-
         Args:
-            paged_bytes: The size of the database after that checkpoint. None if no process uses the
-                database, so that the file may take all the space that is left.
+            database_bytes: The size that the database file will have after SQLite's next
+                checkpoint. The reserve also covers that growth. Pass None if no process has the
+                database open: the reserve may then take all the space that is left.
         """
-        with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
-            file_bytes = (self.store / NAME).stat().st_size
-            wanted_bytes = RESERVE_BYTES + min(file_bytes // RESERVE_SHARE, MAX_RESERVE_BYTES)
-            spare_bytes = self.free_bytes()
-            if paged_bytes is not None:
-                wanted_bytes += max(paged_bytes - file_bytes, 0)
-                spare_bytes = max(spare_bytes - MIN_SPARE_BYTES // 2, 0)
-            size_bytes = min(wanted_bytes, file.tell() + spare_bytes)
-            if size_bytes < file.tell():
-                file.truncate(size_bytes)
-            elif size_bytes > file.tell() and not allocate(file.fileno(), 0, size_bytes):
-                file.write(bytes(size_bytes - file.tell()))
+        with suppress(OSError), FileIO(self.store / RESERVE_FILE, "a") as reserve:
+            current_bytes = reserve.tell()
+            new_bytes = self._choose_reserve_size(current_bytes, database_bytes)
+
+            if new_bytes < current_bytes:
+                reserve.truncate(new_bytes)
+            elif new_bytes > current_bytes:
+                is_allocated = allocate(reserve.fileno(), 0, new_bytes)
+                if not is_allocated:  # The file system cannot preallocate, so write zeros.
+                    reserve.write(bytes(new_bytes - current_bytes))
+
+    def _choose_reserve_size(self, current_bytes: int, database_bytes: int | None) -> int:
+        """Return the size that the reserve file should have, as far as the free space allows."""
+        database_file_bytes = (self.store / DATABASE_FILE).stat().st_size
+        extra_bytes = min(database_file_bytes // EXTRA_RESERVE_DIVISOR, MAX_EXTRA_RESERVE_BYTES)
+        wanted_bytes = BASE_RESERVE_BYTES + extra_bytes
+        available_bytes = self.free_bytes()
+
+        if database_bytes is not None:
+            # The database is in use. Cover its growth at the next checkpoint, but leave some space
+            # for ordinary writes.
+            wanted_bytes += max(database_bytes - database_file_bytes, 0)
+            available_bytes = max(available_bytes - MIN_HEADROOM_BYTES // 2, 0)
+
+        return min(wanted_bytes, current_bytes + available_bytes)
+
+    def release_reserve(self) -> None:
+        """Free disk space without a transaction: delete the reserve file and any damaged store."""
+        shutil.rmtree(self._root / DAMAGED_FOLDER, ignore_errors=True)
+        (self.store / RESERVE_FILE).unlink(missing_ok=True)
 
     def free_bytes(self) -> int:
-        """Return the space left for the store. On a tmpfs, that depends on the memory limit."""
-        disk_bytes = free_bytes(self.store)
-        memory = read_memory_limit() if self._is_in_memory else None
+        """Return the space left for the cache. On a tmpfs, that depends on the memory limit."""
+        disk_bytes = free_disk_bytes(self.store)
+        memory = read_memory_limit() if self._is_tmpfs else None
         if memory is None:
             return disk_bytes
-        return min(disk_bytes, max(memory.free_bytes - MEMORY_RESERVE_BYTES, 0))
 
-    def limit_to_memory(self, size_bytes: int) -> int:
+        usable_memory_bytes = max(memory.free_bytes - MEMORY_RESERVE_BYTES, 0)
+        return min(disk_bytes, usable_memory_bytes)
+
+    def cap_to_memory_limit(self, size_bytes: int) -> int:
         """Return the cache's size, reduced to its share of the memory limit if it is on a tmpfs.
 
         The kernel cannot reclaim the files of a tmpfs when the program needs more memory.
         """
-        memory = read_memory_limit() if self._is_in_memory else None
+        memory = read_memory_limit() if self._is_tmpfs else None
         if memory is None:
             return size_bytes
-        return min(size_bytes, memory.limit_bytes // MEMORY_SHARE)
+        return min(size_bytes, memory.limit_bytes // MEMORY_LIMIT_DIVISOR)
 
-    def check_space(self, size_bytes: int) -> None:
-        """Raise OSError if writing so much would leave no room for an eviction."""
-        if self.free_bytes() < size_bytes + RESERVE_BYTES // 2:
+    def require_free_space(self, size_bytes: int) -> None:
+        """Raise OSError if writing this many bytes would leave no space for an eviction."""
+        if self.free_bytes() < size_bytes + BASE_RESERVE_BYTES // 2:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def use_reserve(self) -> None:
-        """Free disk space without a transaction: delete the reserve file and any damaged store."""
-        shutil.rmtree(self._top / DAMAGED, ignore_errors=True)
-        (self.store / "reserve").unlink(missing_ok=True)
 
-
-def forget_dead_users(directory: LocalDirectory) -> None:
+def remove_dead_process_markers(directory: LocalDirectory) -> None:
     """Remove the files by which processes that have since ended marked the cache as in use.
 
     This cleans up after worker processes, even if this program has not opened the cache itself.
     """
-    with suppress(OSError, Locked):
+    with suppress(OSError, LockBusy):
         if os.listdir(directory.name / "users"):
-            Folders(directory).count_users()
+            CacheFolders(directory).count_processes()  # Counting removes the stale markers.
 
 
-def free_bytes(folder: Path) -> int:
-    """Return the space left on the folder's disk; plenty if its file system does not tell."""
+def free_disk_bytes(folder: Path) -> int:
+    """Return the space left on the folder's disk, or a huge number if that is unknown."""
     usage = shutil.disk_usage(folder)
-    return usage.free if usage.total else 2**60
+    return usage.free if usage.total else UNKNOWN_FREE_BYTES

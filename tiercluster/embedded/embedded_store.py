@@ -1,4 +1,4 @@
-"""`EmbeddedStore`: the `Store` of a directory."""
+"""The store behind `tiercluster.local`: a cache in a directory, which needs no server."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import os
 import platform
 from collections.abc import Callable, Hashable
 from functools import lru_cache, partial
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -24,18 +23,19 @@ from tiercluster.values.keys import Space, scope_of
 from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
 
 from . import entries, eviction, value_files
-from .connection import EmbeddedConnection, Size
+from .connection import EmbeddedConnection, SizeLimit
 from .database import Database
-from .directory import DAMAGED
+from .directory import DAMAGED_FOLDER
 from .engine import Engine
-from .entries import Transaction, end_of
+from .entries import Transaction, key_successor, prefix_upper_bound
+from .handlers import run_with_database, run_with_engine
 from .transfers import FileDownload, FileUpload
-from .verbs import on_database, on_engine
 
-FILE_BYTES: Final = 128 * 2**10  # above this, a file is quicker than a row
-LARGE_COSTLY_S: Final = 1.0  # a large value that took less could take longer to sync than to make
+MAX_ROW_VALUE_BYTES: Final = 128 * 2**10  # above this size, a file is faster than a database row
+# A large value that was computed faster than this could take longer to sync than to recompute.
+LARGE_COSTLY_S: Final = 1.0
 
-_INSTEAD_OF_URL: Final = (
+_URL_ADVICE: Final = (
     "a local cache needs a directory on this machine. For a cluster, use Client.from_url(); "
     "to share results through a bucket, use export_archive() and import_archive()"
 )
@@ -69,12 +69,12 @@ class EmbeddedStore(Store):
     """
 
     directory: LocalDirectory
-    file_bytes = FILE_BYTES
+    file_bytes = MAX_ROW_VALUE_BYTES
 
     def __init__(self, parent: Path, size_bytes: int | None = None) -> None:
         self.directory = LocalDirectory(parent)
-        self._settings = parent, size_bytes
-        self._size = Size(size_bytes) if size_bytes else None
+        self._init_args = (parent, size_bytes)
+        self._size_limit = SizeLimit(size_bytes) if size_bytes else None
 
     @classmethod
     def of(cls, directory: str | os.PathLike[str] | None, size: float | str | None = None) -> Self:
@@ -84,55 +84,61 @@ class EmbeddedStore(Store):
             TypeError: An argument has the wrong type.
             ValueError: The directory is an empty string or a URL, or the size is invalid.
         """
-        if not isinstance(directory, str | os.PathLike | None):
-            raise TypeError(f"the directory must be a path or None, not {directory!r}")
-        if directory is not None and not os.fspath(directory):
-            raise ValueError("the directory is an empty string: pass a path or None")
-        refuse_url(directory or "", _INSTEAD_OF_URL)
-        size_bytes = None if size is None else size_argument("size", size)
-        if size_bytes is not None and size_bytes < eviction.MIN_SIZE_BYTES:
-            least = exact_size(eviction.MIN_SIZE_BYTES)
-            raise ValueError(f"size must be at least {least}, not {size!r}")
-        parent = os.path.expanduser(directory or default_parent(_warn_of_fallback))
-        return cls(Path(os.path.realpath(parent)), size_bytes)
+        _validate_directory(directory)
+        size_bytes = None if size is None else _parse_size(size)
+
+        if directory is None:
+            directory = default_parent(_warn_of_fallback)
+        parent = os.path.realpath(os.path.expanduser(directory))
+        return cls(Path(parent), size_bytes)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, EmbeddedStore) and self._settings == other._settings
+        return isinstance(other, EmbeddedStore) and self._init_args == other._init_args
 
     def __hash__(self) -> int:
-        return hash(self._settings)
+        return hash(self._init_args)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return EmbeddedStore, self._settings, [platform.node()]
+        # A pickle records its host, so that `__setstate__` can warn if it is loaded on another.
+        return EmbeddedStore, self._init_args, [platform.node()]
 
     def __setstate__(self, state: list[str]) -> None:
-        if (origin := state[0]) != platform.node():
-            _warn_of_other_machine(self.directory.parent, origin)
+        original_host = state[0]
+        if original_host != platform.node():
+            _warn_of_other_machine(self.directory.parent, original_host)
 
     @property
     def location(self) -> str:
         return str(self.directory.name)
 
     def identity_for_keys(self) -> object:
-        return str(self.directory.parent)  # without the user id, which a restored cache may change
+        # This leaves out the user id in the folder's name, which a restored cache may change.
+        return str(self.directory.parent)
 
     def connect(self) -> EmbeddedConnection:
-        return EmbeddedConnection(self.directory.parent, self._size)
+        return EmbeddedConnection(self.directory.parent, self._size_limit)
 
     def connect_async(self) -> AsyncConnection:
-        from .event_loop import LoopConnection  # noqa: PLC0415 - asyncio imports sockets
+        # asyncio imports the socket module, which a local cache does not otherwise need.
+        from .event_loop import AsyncEmbeddedConnection  # noqa: PLC0415
 
-        return LoopConnection(self.connect())
+        return AsyncEmbeddedConnection(self.connect())
 
     def open(self) -> Procedure[None]:
         """Open the store now, instead of at the first call."""
-        return on_database(lambda _: None)
+        return run_with_database(lambda _database: None)
 
     def probe(self, space: Space) -> Procedure[Hashable]:
-        return on_engine(lambda engine, wait_s: engine.locked(lambda db: db.state.id, wait_s))
+        """Check that the database can be opened and locked for writing, and return its id."""
+
+        def read_id_under_lock(engine: Engine, timeout_s: float) -> bytes:
+            return engine.run_locked(lambda database: database.state.id, timeout_s)
+
+        return run_with_engine(read_id_under_lock)
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
-        return cost_s >= (LARGE_COSTLY_S if is_large else COSTLY_S)
+        min_cost_s = LARGE_COSTLY_S if is_large else COSTLY_S
+        return cost_s >= min_cost_s
 
     # --- many keys ------------------------------------------------------------------------------
 
@@ -142,27 +148,45 @@ class EmbeddedStore(Store):
     def delete_selected(
         self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
+        """Delete all keys that the selector matches, and wait until that is on disk.
+
+        ``on_deleted``, if given, is called with the number of keys in each deleted batch.
+        """
         selection = selection_of(selector)
-        total = yield from _delete_all(selection, on_deleted)
-        # A claim can move once within its slot, so a second pass follows any finding:
-        # 1. Our first transaction ends before the claim of a running function.
-        # 2. That function has written an input. It claims an earlier key, and finds the old intact.
-        # 3. We go on behind the new key, and the result would stay there.
-        if total and len(slots_with(selection.prefix)) == 1:
-            total += yield from _delete_all(selection, on_deleted)
-        yield from on_engine(partial(_finish_delete, selection, total if on_deleted else 0))
+        deleted_count = yield from _delete_matching_keys(selection, on_deleted)
+
+        # A running cached function keeps a placeholder under its key. It may move the placeholder
+        # once, to another key in the same slot, and so escape a single pass:
+        # 1. Our first batch ends before the placeholder.
+        # 2. The function moves it to an earlier key, and sees that it has not been deleted.
+        # 3. We continue after the new key, so the function's result would survive the delete.
+        is_single_slot = len(slots_with(selection.prefix)) == 1
+        if deleted_count > 0 and is_single_slot:
+            deleted_count += yield from _delete_matching_keys(selection, on_deleted)
+
+        # Only deletes that report their count, as those of users do, give the space back at once.
+        reclaim_space = deleted_count > 0 and on_deleted is not None
+        yield from run_with_engine(partial(_finish_delete, selection, reclaim_space=reclaim_space))
 
     def namespaces(self) -> Procedure[Namespaces]:
-        scopes = map(scope_of, (yield from on_database(_starts)))
-        return Namespaces({name for name in scopes if name is not None}, 0)
+        """Return the names of the namespaces that have entries."""
+        prefixes = yield from run_with_database(_list_namespace_prefixes)
+
+        names = set()
+        for prefix in prefixes:
+            name = scope_of(prefix)
+            if name is not None:
+                names.add(name)
+        return Namespaces(names, unnamed_entries=0)
 
     # --- large values ---------------------------------------------------------------------------
 
     def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
-        return not is_bulk  # each file takes a transaction of its own
+        return not is_bulk  # Each file takes a transaction of its own.
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        upload = FileUpload(key, value.metadata, is_mapped=value.flags in IN_SECTIONS)
+        has_arrays = value.flags in IN_SECTIONS
+        upload = FileUpload(key, value.metadata, will_be_mapped=has_arrays)
         yield from upload.send(value.buffers)
         return (yield from upload.finish(value.flags, commit))
 
@@ -175,153 +199,260 @@ class EmbeddedStore(Store):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        def lacking(database: Database) -> set[bytes]:
-            paths_of = partial(value_files.paths_of, database.folders)
+        """Return the keys of those large values that are missing at least one file."""
+
+        def find_incomplete(database: Database) -> set[bytes]:
             return {
                 key
                 for key, manifest in manifests.items()
-                if not all(map(Path.exists, paths_of(manifest)))
+                if not value_files.has_all_files(database.folders, manifest)
             }
 
-        return on_database(lacking)
+        return run_with_database(find_incomplete)
 
     # --- for `status` and `doctor` --------------------------------------------------------------
 
     def usage(self) -> Procedure[Usage]:
-        return on_database(_usage)
+        """Return how many entries the cache has, and how much space they take."""
+        return run_with_database(_measure_usage)
 
     def verify(self) -> Procedure[int]:
         """Verify every entry's checksums, remove the damaged values, and return their number.
 
         A database with a damaged structure is moved away, and the cache starts empty.
         """
-        count = 0
-        last = b""
-        while batch := (yield from on_database(partial(entries.verify, last))):
-            last = max(batch)
-            if damaged := [key for key, is_intact in batch.items() if not is_intact]:
-                yield GetOp(damaged)  # which removes them
-                count += len(damaged)
-        return count
+        damaged_count = 0
+        last_key = b""  # This sorts before all keys.
+        while True:
+            verify_batch = partial(entries.verify_next_batch, after_key=last_key)
+            is_intact_by_key = yield from run_with_database(verify_batch)
+            if not is_intact_by_key:
+                return damaged_count
+            last_key = max(is_intact_by_key)
+
+            damaged_keys = [key for key, is_intact in is_intact_by_key.items() if not is_intact]
+            if damaged_keys:
+                yield GetOp(damaged_keys)  # Reading a damaged value removes it.
+                damaged_count += len(damaged_keys)
 
     def damaged_copy(self) -> Path | None:
-        """Return the folder of a damaged database that was set aside, if there is one."""
-        aside = self.directory.name / DAMAGED
-        return aside if os.path.lexists(aside) else None
+        """Return the folder of a damaged database that was moved aside, if there is one."""
+        folder = self.directory.name / DAMAGED_FOLDER
+        return folder if os.path.lexists(folder) else None
 
 
 class _Cursor:
-    """A `Cursor`, which goes through the keys in their order."""
+    """A `Cursor` that lists the keys with a given prefix, in sorted order."""
 
     def __init__(self, prefix: bytes) -> None:
         self.is_done = False
-        self._next = prefix
-        self._end = end_of(prefix)
+        self._start = prefix
+        self._end = prefix_upper_bound(prefix)
 
     def page(self, most: int) -> Procedure[list[bytes]]:
-        def read(database: Database) -> list[bytes]:
-            return entries.keys_between(database, self._next, self._end, most)
+        """Return up to ``most`` further keys, and move the cursor past them."""
 
-        keys = yield from on_database(read)
+        def list_next_keys(database: Database) -> list[bytes]:
+            return entries.list_keys(database, self._start, self._end, limit=most)
+
+        keys = yield from run_with_database(list_next_keys)
         self.is_done = len(keys) < most
         if keys:
-            self._next = keys[-1] + b"\0"
+            self._start = key_successor(keys[-1])
         return keys
 
 
-def _delete_all(selection: Selection, on_deleted: Callable[[int], object] | None) -> Procedure[int]:
-    first: bytes | None = selection.prefix
-    total = 0
-    while first is not None:
-        count, first = yield from on_engine(partial(_delete_some, selection, first))
-        if on_deleted is not None:
-            on_deleted(count)
-        total += count
-    return total
+# --- arguments ------------------------------------------------------------------------------------
 
 
-def _delete_some(
-    selection: Selection, first: bytes, engine: Engine, wait_s: float
-) -> tuple[int, bytes | None]:
-    """Delete the selected keys in the batch that begins at ``first``.
+def _validate_directory(directory: str | os.PathLike[str] | None) -> None:
+    """Raise TypeError or ValueError unless the argument is None or a local path."""
+    if directory is None:
+        return
 
-    Returns:
-        The number of live keys deleted, and the key to continue from, or None if all are gone.
+    if not isinstance(directory, str | os.PathLike):
+        raise TypeError(f"the directory must be a path or None, not {directory!r}")
+    if not os.fspath(directory):
+        raise ValueError("the directory is an empty string: pass a path or None")
+    refuse_url(directory, _URL_ADVICE)
+
+
+def _parse_size(size: float | str) -> int:
+    """Convert a size limit such as "2GiB" to bytes. Raise ValueError if it is too small."""
+    size_bytes = size_argument("size", size)
+    if size_bytes < eviction.MIN_CACHE_BYTES:
+        minimum = exact_size(eviction.MIN_CACHE_BYTES)
+        raise ValueError(f"size must be at least {minimum}, not {size!r}")
+    return size_bytes
+
+
+# --- deleting many keys ---------------------------------------------------------------------------
+
+
+class _DeleteProgress(NamedTuple):
+    """The outcome of one transaction in a delete of many keys.
+
+    Attributes:
+        deleted_count: How many of the deleted keys should be reported to the user.
+        next_key: The key from which to continue, or None if no keys are left.
     """
-    end = end_of(selection.prefix)
 
-    def step(change: Transaction) -> tuple[int, bytes | None]:
-        condition = f"{entries.ANY_KIND} AND key >= ? AND key < ? ORDER BY key LIMIT ?"
-        found = entries.heads_where(change.database, condition, first, end, eviction.STEP_ENTRIES)
-        entries.check_absence(change.database, first)
-        selected = [head for head in found if selection.has(head.key)]
-        removed = eviction.remove_some(change, selected)
-        live = [
-            head for head in removed if head.expires > change.now and selection.counts(head.key)
-        ]
-        passed = found if len(removed) == len(selected) else removed
-        return len(live), passed[-1].key + b"\0" if passed else None
-
-    return engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
+    deleted_count: int
+    next_key: bytes | None
 
 
-def _finish_delete(selection: Selection, count: int, engine: Engine, wait_s: float) -> None:
-    """Wait until the deletes are on disk, and give their space back."""
-    engine.write(lambda _: None, wait_s)
-    if count:
-        engine.shrink(wait_s)
-        engine.read(Database.keep_reserve, wait_s)
-    # A whole namespace was cleared, so look for orphaned files too.
-    prefix = selection.prefix
-    if not prefix or (selection.is_prefix and len(prefix) == 1 + prefix[0]):
-        engine.sweep(wait_s)
+def _delete_matching_keys(
+    selection: Selection, on_deleted: Callable[[int], object] | None
+) -> Procedure[int]:
+    """Delete the selected keys in one pass of short transactions, and return their number."""
+    total_count = 0
+    next_key: bytes | None = selection.prefix
+
+    while next_key is not None:
+        progress = yield from run_with_engine(partial(_commit_delete_batch, selection, next_key))
+        if on_deleted is not None:
+            on_deleted(progress.deleted_count)
+        total_count += progress.deleted_count
+        next_key = progress.next_key
+
+    return total_count
 
 
-def _starts(database: Database) -> list[bytes]:
-    """Return the encoded key prefix of each namespace that has entries."""
-    found = []
-    first = b"\0"
-    while keys := entries.keys_between(database, first, end_of(b""), 1):
-        start = keys[0][: 1 + keys[0][0]]
-        found.append(start)
-        first = max(end_of(start), keys[0] + b"\0")
-    return found
+def _commit_delete_batch(
+    selection: Selection, start_key: bytes, engine: Engine, timeout_s: float
+) -> _DeleteProgress:
+    """Run `_delete_batch` in a transaction of its own, even if the disk is full."""
+    delete_batch = partial(_delete_batch, selection, start_key)
+    commit = partial(engine.commit_job_step, delete_batch, timeout_s)
+    return engine.retry_if_disk_full(commit, timeout_s)
 
 
-def _usage(database: Database) -> Usage:
+def _delete_batch(
+    selection: Selection, start_key: bytes, transaction: Transaction
+) -> _DeleteProgress:
+    """Examine the next batch of keys from ``start_key`` on, and delete those that are selected."""
+    examined = entries.select_headers(
+        transaction.database,
+        f"{entries.USE_KEY_INDEX} AND key >= ? AND key < ? ORDER BY key LIMIT ?",
+        start_key,
+        prefix_upper_bound(selection.prefix),
+        eviction.MAX_BATCH_ENTRIES,
+    )
+    # A corrupt index could have made the search skip the first keys.
+    entries.verify_index_near(transaction.database, start_key)
+    if not examined:
+        return _DeleteProgress(deleted_count=0, next_key=None)
+
+    selected = [header for header in examined if selection.has(header.key)]
+    removed = eviction.remove_batch(transaction, selected)
+
+    # If the transaction could not take all selected entries, the next one continues with the rest.
+    last_handled = removed[-1] if len(removed) < len(selected) else examined[-1]
+
+    # Expired entries were already gone as far as the user can tell, so they are not reported.
+    unexpired_keys = [header.key for header in removed if header.expires_at > transaction.now]
+    reported_keys = [key for key in unexpired_keys if selection.counts(key)]
+    return _DeleteProgress(len(reported_keys), next_key=key_successor(last_handled.key))
+
+
+def _finish_delete(
+    selection: Selection, engine: Engine, timeout_s: float, *, reclaim_space: bool
+) -> None:
+    """Wait until a delete of many keys is on disk, and clean up after it."""
+    # Even an empty write syncs all earlier removals.
+    engine.write(lambda _transaction: None, timeout_s)
+
+    if reclaim_space:
+        engine.try_truncate_log(timeout_s)
+        engine.run(Database.refill_reserve, timeout_s)
+
+    # Whoever clears a whole namespace expects all its space back, including that of stray files.
+    if _selects_whole_namespaces(selection):
+        engine.sweep_orphaned_files(timeout_s)
+
+
+def _selects_whole_namespaces(selection: Selection) -> bool:
+    """Return whether a selection covers all keys of one namespace, or of all namespaces."""
+    if not selection.prefix:
+        return True
+    return selection.is_prefix and len(selection.prefix) == _namespace_end(selection.prefix)
+
+
+# --- namespaces and usage -------------------------------------------------------------------------
+
+
+def _namespace_end(key: bytes) -> int:
+    """Return where the namespace ends in an encoded key, whose first byte gives its length."""
+    return 1 + key[0]
+
+
+def _list_namespace_prefixes(database: Database) -> list[bytes]:
+    """Return the encoded key prefix of each namespace that has entries.
+
+    This reads the first key of a namespace and then skips all its other keys, so it takes only one
+    query for each namespace.
+    """
+    prefixes: list[bytes] = []
+    start = b"\0"
+    end = prefix_upper_bound(b"")
+
+    while True:
+        keys = entries.list_keys(database, start, end, limit=1)
+        if not keys:
+            return prefixes
+
+        first_key = keys[0]
+        prefix = first_key[: _namespace_end(first_key)]
+        prefixes.append(prefix)
+
+        # A damaged key may lie beyond the bound of its namespace. The loop must advance even then.
+        start = max(prefix_upper_bound(prefix), key_successor(first_key))
+
+
+def _measure_usage(database: Database) -> Usage:
+    """Count the users' entries, and measure the space that the cache takes."""
     state = database.read_state()
-    statement = f"SELECT count(*) {entries.LIVE_IN_RANGE} AND is_claim = 0"
-    count = 0
-    for start in filterfalse(entries.is_internal, _starts(database)):
-        count += database.query(statement, (start, end_of(start), state.time))[0][0]
-    [(files,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
-    folders = database.folders
+
+    entry_count = 0
+    for prefix in _list_namespace_prefixes(database):
+        if not entries.is_internal_key(prefix):
+            entry_count += entries.count_values(database, prefix, now=state.time)
+
+    [(file_count,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
     return Usage(
-        entries=count,
+        entries=entry_count,
         used_bytes=database.used_bytes(),
         limit_bytes=state.limit_bytes,
-        free_disk_bytes=folders.free_bytes(),
-        files=files,
-        processes=folders.count_users(),
+        free_disk_bytes=database.folders.free_bytes(),
+        files=file_count,
+        processes=database.folders.count_processes(),
     )
 
 
+# --- warnings -------------------------------------------------------------------------------------
+
+
 @lru_cache(maxsize=1)
-def _warn_of_fallback(why: str) -> None:
+def _warn_of_fallback(reason: str) -> None:
+    """Warn, once, that the user's usual cache directory cannot be used."""
     _log.warning(
         "%s, so local() keeps its cache in %s; to choose the place, pass a directory or set "
         "XDG_CACHE_HOME",
-        why,
+        reason,
         SPARE_PARENT,
     )
 
 
-@lru_cache(maxsize=16)  # workers unpickle a client with every task
-def _warn_of_other_machine(parent: Path, origin: str) -> None:
+@lru_cache(maxsize=16)
+def _warn_of_other_machine(parent: Path, original_host: str) -> None:
+    """Warn that a client was pickled on another host, and so now uses a different cache.
+
+    Workers unpickle a client with every task, so each warning is given only once.
+    """
     _log.warning(
         "a local() client of %s has arrived on %s, where %s is a separate cache: neither results "
         "nor invalidations are shared. To share them, run a cluster and use tiercluster.Client",
-        origin,
+        original_host,
         platform.node(),
         parent,
     )

@@ -1,12 +1,12 @@
-"""A process's use of one directory: its threads take turns, wait for others, and recover.
+"""Gives a process access to a local cache's database, with locking, retries and recovery.
 
-A read takes no lock between processes. A change takes the directory's lock for its transaction, and
-waits for the disk after that. Every failure ends here, as one of:
+A read takes no lock between processes. A write takes the directory's lock for its transaction, and
+waits for the disk after releasing the lock. Every database error ends here, as one of four kinds:
 
-    BUSY      another process has a lock: try again, until the deadline
-    FULL      evict, and try again
-    DAMAGED   open it anew; if it is still damaged, set it aside and begin with an empty store
-    FAILED    open it anew; then raise Unavailable
+    BUSY      another process holds a lock: try again until the timeout
+    FULL      the disk is full: evict, and try again
+    DAMAGED   reopen the database; if it is still damaged, move it aside and start an empty one
+    FAILED    reopen the database; if it fails again, raise Unavailable
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final, TypeVar, assert_never
+from typing import Final, NamedTuple, TypeVar, assert_never
 from weakref import WeakValueDictionary
 
 from tiercluster.common.clock import awake_time, monotonic
@@ -35,34 +35,41 @@ from tiercluster.platforms.portable import system
 
 from . import eviction, value_files
 from .database import Database, create_database
-from .directory import Folders, Locked, Marker, forget_dead_users
-from .entries import MAX_UNREPORTED, Transaction
-from .rows import Damaged
+from .directory import CacheFolders, LockBusy, remove_dead_process_markers
+from .entries import MAX_PENDING_HITS, Transaction
+from .markers import Marker
+from .rows import CorruptionError
 
 T = TypeVar("T")
 
-MIN_POLL_S: Final = 0.0001  # between two tries for a lock
-MAX_POLL_S: Final = 0.002
-# Fail at once if an earlier call has waited this share of our timeout in vain.
-SAME_WAIT_SHARE: Final = 0.9
-VAIN_EVICTION_S: Final = 60.0  # between two evictions that give a full disk no room
-MIN_SWEEP_PAUSE_S: Final = 1.0
-SWEEP_PAUSE_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
-MAX_TRIES: Final = 4  # of one piece of work, not counting waits
+MIN_POLL_INTERVAL_S: Final = 0.0001  # between two attempts to take a lock
+MAX_POLL_INTERVAL_S: Final = 0.002
+# A call fails at once if an earlier call has waited this share of its timeout for the same holder.
+EQUIVALENT_WAIT_SHARE: Final = 0.9
+FUTILE_EVICTION_COOLDOWN_S: Final = 60.0  # after an eviction that did not help on a full disk
+MIN_SWEEP_INTERVAL_S: Final = 1.0
+SWEEP_INTERVAL_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
+MAX_ATTEMPTS: Final = 4  # of one call, not counting the waits for a lock
 
-# SQLite's messages may quote damaged text, and a forged checksum lets anything reach a decoder.
-_ERRORS = Locked, Damaged, OSError, sqlite3.Error, UnicodeDecodeError, struct.error
+_DATABASE_ERRORS = (
+    LockBusy,
+    CorruptionError,
+    OSError,
+    sqlite3.Error,
+    UnicodeDecodeError,  # SQLite's messages may quote damaged text.
+    struct.error,  # A forged checksum lets any bytes reach a parser.
+)
 
 
-class Blocked(Overloaded):
-    """Another process has held a lock for as long as the caller would wait."""
+class LockTimeout(Overloaded):
+    """Another process has held a lock for as long as the caller was willing to wait."""
 
 
 class DiskFull(Overloaded):
-    """The disk has no room for a change. Reads go on."""
+    """The disk has no space for a write. Reads still work."""
 
 
-class Failure(Enum):
+class FailureKind(Enum):
     """The kinds of database errors, by remedy: wait, evict, replace the database, or reopen it."""
 
     BUSY = auto()
@@ -71,323 +78,465 @@ class Failure(Enum):
     FAILED = auto()
 
 
-_FAILURES = {
-    sqlite3.SQLITE_BUSY: Failure.BUSY,
-    sqlite3.SQLITE_PROTOCOL: Failure.BUSY,
-    sqlite3.SQLITE_FULL: Failure.FULL,
-    sqlite3.SQLITE_IOERR_SHMSIZE: Failure.FULL,
-    sqlite3.SQLITE_IOERR_WRITE: Failure.FULL,  # SQLite reports an exceeded quota this way
-    sqlite3.SQLITE_IOERR_SHORT_READ: Failure.DAMAGED,
-    sqlite3.SQLITE_IOERR: Failure.FAILED,
-    sqlite3.SQLITE_CANTOPEN: Failure.FAILED,
-    sqlite3.SQLITE_PERM: Failure.FAILED,
-    sqlite3.SQLITE_READONLY_DIRECTORY: Failure.FAILED,
+_FAILURE_BY_SQLITE_CODE = {
+    sqlite3.SQLITE_BUSY: FailureKind.BUSY,
+    sqlite3.SQLITE_PROTOCOL: FailureKind.BUSY,
+    sqlite3.SQLITE_FULL: FailureKind.FULL,
+    sqlite3.SQLITE_IOERR_SHMSIZE: FailureKind.FULL,
+    sqlite3.SQLITE_IOERR_WRITE: FailureKind.FULL,  # SQLite reports an exceeded quota this way
+    sqlite3.SQLITE_IOERR_SHORT_READ: FailureKind.DAMAGED,
+    sqlite3.SQLITE_IOERR: FailureKind.FAILED,
+    sqlite3.SQLITE_CANTOPEN: FailureKind.FAILED,
+    sqlite3.SQLITE_PERM: FailureKind.FAILED,
+    sqlite3.SQLITE_READONLY_DIRECTORY: FailureKind.FAILED,
 }
 
 
-def raise_if_interruption(error: BaseException) -> None:
-    """Re-raise a TimeoutError from the program's own signal handler: it is no disk error."""
+def reraise_if_from_signal_handler(error: BaseException) -> None:
+    """Re-raise a TimeoutError from the program's own signal handler, which is not a disk error."""
     if isinstance(error, TimeoutError) and error.errno is None:
         raise error
 
 
-def failure_of(error: BaseException) -> Failure:
-    raise_if_interruption(error)
-    if isinstance(error, Locked):
-        return Failure.BUSY
+def classify_error(error: BaseException) -> FailureKind:
+    """Return which kind of failure an error shows. An unknown error counts as damage."""
+    reraise_if_from_signal_handler(error)
+
+    if isinstance(error, LockBusy):
+        return FailureKind.BUSY
     if isinstance(error, OSError):
-        return Failure.FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else Failure.FAILED
-    code = getattr(error, "sqlite_errorcode", 0)  # its lowest byte is the general kind
-    return _FAILURES.get(code) or _FAILURES.get(code & 0xFF, Failure.DAMAGED)
+        is_out_of_space = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        return FailureKind.FULL if is_out_of_space else FailureKind.FAILED
+
+    # The lowest byte of SQLite's extended error code is the more general primary code.
+    extended_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
+    primary_code = extended_code & 0xFF
+    if extended_code in _FAILURE_BY_SQLITE_CODE:
+        return _FAILURE_BY_SQLITE_CODE[extended_code]
+    return _FAILURE_BY_SQLITE_CODE.get(primary_code, FailureKind.DAMAGED)
+
+
+class _Stall(NamedTuple):
+    """A wait for a lock that timed out: the database stayed at one commit for so many seconds."""
+
+    commit_number: int
+    duration_s: float
 
 
 class Engine:
-    """Runs work on a local cache's database, with locking, retries and recovery.
+    """Runs functions on a local cache's database, with locking, retries and recovery.
 
-    All clients and threads of a process that use the directory share one engine. It opens the store
-    on demand. ``wait_s`` is always how long to wait for another process.
+    All clients and threads of a process that use the same directory share one engine. It opens the
+    database on demand. ``timeout_s`` is always how long to wait for another process that holds a
+    lock and makes no progress.
 
     Attributes:
-        connections: A token for each open connection; see `leave`.
-        store_id: The id of the database that was opened last.
+        store_id: The id of the database that was opened last. It is empty before the first use.
     """
 
     def __init__(self, parent: Path) -> None:
-        self.connections = set[object]()
         self.store_id = b""
         self._directory = LocalDirectory(parent)
+        self._connection_tokens: set[object] = set()
         self._mutex = threading.RLock()
-        self._is_working = False
+        self._is_call_running = False
+
+        # These belong to the process that has opened the database.
         self._pid = os.getpid()
-        self._folders: Folders | None = None
+        self._folders: CacheFolders | None = None
         self._marker: Marker | None = None
         self._database: Database | None = None
-        self._vain_wait = -1, 0.0  # the commit that the store has stayed at, and for how long
-        self._evicted_in_vain_at = -inf
 
-    def read(self, work: Callable[[Database], T], wait_s: float) -> T:
-        """Call ``work`` with the open database. After a failure, it may be called again."""
-        wait: _Wait | None = None
-        failures: list[Failure] = []
+        self._last_stall: _Stall | None = None
+        self._futile_eviction_at: float | None = None
+
+    def run(self, function: Callable[[Database], T], timeout_s: float) -> T:
+        """Call a function with the open database, and return its result.
+
+        After a database error, this waits or recovers, and then calls the function again. Only one
+        thread of the process uses the database at a time.
+        """
+        lock_wait: _LockWait | None = None
+        earlier_failures: list[FailureKind] = []
+
         while True:
             with self._mutex:
-                if self._is_working:
+                # The mutex is reentrant, so it does not keep out code that interrupts this thread.
+                if self._is_call_running:
                     raise Overloaded("a signal handler or a finalizer has interrupted another call")
+
                 try:
-                    self._is_working = True
-                    return self._attempt(work, failures)
-                except TierclusterError:  # some are OSErrors
-                    raise
-                except _ERRORS as error:
-                    if (failure := failure_of(error)) is not Failure.BUSY:
-                        self._recover(failure, error, failures)
+                    self._is_call_running = True
+                    return self._run_once(function, earlier_failures)
+                except TierclusterError:
+                    raise  # Some of these are also OSErrors, but they are meant for the caller.
+                except _DATABASE_ERRORS as error:
+                    failure = classify_error(error)
+                    if failure is not FailureKind.BUSY:
+                        self._recover_or_raise(error, failure, earlier_failures)
                         continue
-                    wait = wait or _Wait(wait_s)
-                    self._check_patience(wait)
+
+                    if lock_wait is None:
+                        lock_wait = _LockWait(timeout_s)
+                    self._raise_if_lock_is_stuck(lock_wait)
                 finally:
-                    self._is_working = False
-            wait.pause()
+                    self._is_call_running = False
 
-    def locked(self, work: Callable[[Database], T], wait_s: float) -> T:
-        """Call ``work`` like `read`, under the lock that keeps other processes from writing."""
-        return self.read(lambda database: database.folders.locked(partial(work, database)), wait_s)
+            # Another process holds a lock. Wait without the mutex, so that other threads can read.
+            lock_wait.sleep()
 
-    def write(self, change: Callable[[Transaction], T], wait_s: float, size_bytes: int = 0) -> T:
-        """Commit a change, sync it to disk if necessary, and evict if that is due.
+    def run_locked(self, function: Callable[[Database], T], timeout_s: float) -> T:
+        """Call a function like `run`, under the lock that keeps other processes from writing."""
 
-        ``size_bytes`` estimates what the change adds, in case room must be made on a full disk.
+        def call_under_lock(database: Database) -> T:
+            return database.folders.run_locked(partial(function, database))
+
+        return self.run(call_under_lock, timeout_s)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    def write(
+        self, make_changes: Callable[[Transaction], T], timeout_s: float, *, size_bytes: int = 0
+    ) -> T:
+        """Commit a transaction, sync it to disk if necessary, and evict if that is due.
+
+        Args:
+            make_changes: Is called with the transaction. Its result is returned.
+            timeout_s: How long to wait for another process's lock.
+            size_bytes: About how much the changes add, in case space must be freed on a full disk.
         """
-        commit = partial(self._commit, change, wait_s)
-        result, done = self.with_room(commit, size_bytes, wait_s)
+        commit = partial(self._commit, make_changes, timeout_s)
+        result, transaction = self.retry_if_disk_full(commit, timeout_s, needed_bytes=size_bytes)
+
         try:
-            if done.needs_sync:
-                done.database.sync()
-                self.locked(lambda database: database.note_synced(done.state), wait_s)
-        except TierclusterError:
-            raise
-        except OSError as error:
-            raise self.public_error(error) from error
+            if transaction.needs_sync:
+                self._sync(transaction, timeout_s)
         finally:
-            _remove_files(done)
-        if eviction.is_due(done.database):
-            with suppress(TierclusterError):  # the next write continues the eviction
-                self.sweep_if_due(wait_s)
-                room_bytes = self.read(eviction.capacity, wait_s)
-                self.with_room(partial(self.evict, room_bytes, wait_s), 0, wait_s)
-                self.read(Database.keep_reserve, wait_s)
+            _remove_obsolete_files(transaction)
+
+        if eviction.is_size_check_due(transaction.database):
+            with suppress(TierclusterError):  # The write has succeeded. The next one will evict.
+                self._enforce_size_limit(timeout_s)
         return result
 
-    def write_unsynced(self, change: Callable[[Transaction], T], wait_s: float) -> T:
-        """Commit a change that a power cut may undo."""
-        result, done = self._commit(change, wait_s)
-        _remove_files(done)
+    def write_without_sync(self, make_changes: Callable[[Transaction], T], timeout_s: float) -> T:
+        """Commit a transaction that a power cut may undo. This never evicts."""
+        result, transaction = self._commit(make_changes, timeout_s)
+        _remove_obsolete_files(transaction)
         return result
 
-    def _commit(self, change: Callable[[Transaction], T], wait_s: float) -> tuple[T, Transaction]:
-        def commit(database: Database) -> tuple[T, Transaction]:
-            if database.is_log_too_long and not database.shrink():
-                # Pause the writers, or overlapping readers would keep the log from ever shrinking.
-                raise Locked
+    def _commit(
+        self, make_changes: Callable[[Transaction], T], timeout_s: float
+    ) -> tuple[T, Transaction]:
+        """Run ``make_changes`` in a transaction. Return its result and the finished transaction."""
+
+        def run_transaction(database: Database) -> tuple[T, Transaction]:
+            if database.is_log_oversized and not database.truncate_log():
+                # Make writers wait, or overlapping readers would let the log grow without end.
+                raise LockBusy
+
             transaction = Transaction(database)
-            return transaction.run(change), transaction
+            result = transaction.run(make_changes)
+            return result, transaction
 
-        return self.locked(commit, wait_s)
+        return self.run_locked(run_transaction, timeout_s)
 
-    def report_hits(self, *, at_once: bool = False) -> None:
-        """Write this process's buffered hit counts to the database, where they delay eviction.
+    def _sync(self, transaction: Transaction, timeout_s: float) -> None:
+        """Wait until a committed transaction is on disk, and record that it is."""
+        state = transaction.state
+        try:
+            transaction.database.sync()
+            self.run_locked(lambda database: database.record_synced_commit(state), timeout_s)
+        except TierclusterError:
+            raise  # Some of these are also OSErrors, but they need no translation.
+        except OSError as error:
+            raise self.to_public_error(error) from error
 
-        This happens only when due, or with ``at_once``, and never waits for another process.
+    def flush_hits(self, *, force: bool = False) -> None:
+        """Save the hit counts that this process keeps in memory, so that they delay eviction.
+
+        Unless ``force`` is set, this does nothing until a flush is due. It never waits for a lock.
         """
         database = self._database
-        if database and (database.hits if at_once else database.report_at <= database.now()):
-            try:
-                self.write_unsynced(lambda _: None, 0.0)
-            except TierclusterError:
-                database.report_at = inf
-                if len(database.hits) >= MAX_UNREPORTED:
-                    database.hits = {}
+        if database is None:
+            return
 
-    # --- room -----------------------------------------------------------------------------------
+        if force:
+            if not database.pending_hits:
+                return
+        elif database.flush_hits_at > database.now():
+            return
 
-    def evict(self, room_bytes: int, wait_s: float) -> None:
-        """Evict entries, in short transactions, until the cache takes at most ``room_bytes``."""
-        step = partial(eviction.step, room_bytes)
-        while self.in_turns(step, wait_s):
-            pass
+        try:
+            # Every transaction saves the pending hits, so an empty one is enough.
+            self.write_without_sync(lambda _transaction: None, timeout_s=0.0)
+        except TierclusterError:
+            # A later read schedules another attempt. Drop the counts if they take too much memory.
+            database.flush_hits_at = inf
+            if len(database.pending_hits) >= MAX_PENDING_HITS:
+                database.pending_hits = {}
 
-    def in_turns(self, step: Callable[[Transaction], T], wait_s: float) -> T:
-        """Commit one step of a long job, without an fsync, and return the step's result.
+    # --- freeing space --------------------------------------------------------------------------
 
-        After a slow step, sleep briefly so that other processes can take the write lock.
+    def _enforce_size_limit(self, timeout_s: float) -> None:
+        """Delete orphaned files and expired entries, and evict until the cache fits its limit."""
+        self.sweep_orphaned_files_if_due(timeout_s)
+        capacity_bytes = self.run(eviction.compute_capacity, timeout_s)
+        self.retry_if_disk_full(lambda: self.evict(capacity_bytes, timeout_s), timeout_s)
+        self.run(Database.refill_reserve, timeout_s)
+
+    def evict(self, target_bytes: int, timeout_s: float) -> None:
+        """Evict entries, in short transactions, until the cache takes at most ``target_bytes``."""
+        evict_batch = partial(eviction.evict_batch, target_bytes=target_bytes)
+        has_more_work = True
+        while has_more_work:
+            has_more_work = self.commit_job_step(evict_batch, timeout_s)
+
+    def commit_job_step(self, step: Callable[[Transaction], T], timeout_s: float) -> T:
+        """Commit one step of a long job, such as an eviction, and return the step's result.
+
+        The commit is not synced to disk.
         """
-        began = awake_time()
-        if self.read(lambda database: database.is_disk_tight, wait_s):
-            self.shrink(wait_s)
-        result = self.write_unsynced(step, wait_s)
-        if awake_time() - began > 2 * MAX_POLL_S:
-            time.sleep(MAX_POLL_S)
+        started_at = awake_time()
+        if self.run(lambda database: database.is_disk_nearly_full, timeout_s):
+            self.try_truncate_log(timeout_s)
+        result = self.write_without_sync(step, timeout_s)
+
+        # Other processes poll for the write lock. After a slow step, give them time to take it.
+        duration_s = awake_time() - started_at
+        if duration_s > 2 * MAX_POLL_INTERVAL_S:
+            time.sleep(MAX_POLL_INTERVAL_S)
         return result
 
-    def with_room(self, work: Callable[[], T], size_bytes: int, wait_s: float) -> T:
-        """Call ``work``. If the disk is full, evict to free ``size_bytes``, and call it again.
+    def retry_if_disk_full(
+        self, write: Callable[[], T], timeout_s: float, *, needed_bytes: int = 0
+    ) -> T:
+        """Call ``write``. If the disk is full, free ``needed_bytes``, and call it once more.
 
-        If that does not help, another program takes the space that we free, or the evicted files
-        are still mapped. Evicting for each write would then empty the cache, so the next such
-        eviction waits for VAIN_EVICTION_S.
+        Evicting may not help: another program may take the space that we free, or the evicted files
+        may still be mapped. Evicting for every write would then empty the cache, so a futile
+        eviction is followed by a cooldown, in which `DiskFull` is simply raised.
         """
         try:
-            return work()
+            return write()
         except DiskFull:
-            if awake_time() < self._evicted_in_vain_at + VAIN_EVICTION_S:
+            if self._is_in_eviction_cooldown():
                 raise
-        self._evicted_in_vain_at = awake_time()
-        self.read(lambda database: database.folders.use_reserve(), wait_s)
-        self.sweep(wait_s)
-        self.shrink(wait_s)
-        self.evict(self.read(partial(eviction.room_on_full_disk, size_bytes), wait_s), wait_s)
-        self.shrink(wait_s)
-        result = work()
-        self._evicted_in_vain_at = -inf
-        self.read(Database.keep_reserve, wait_s)
+
+        # The eviction counts as futile until the write has succeeded.
+        self._futile_eviction_at = awake_time()
+        self._free_disk_space(needed_bytes, timeout_s)
+        result = write()
+        self._futile_eviction_at = None
+
+        self.run(Database.refill_reserve, timeout_s)
         return result
 
-    def shrink(self, wait_s: float) -> None:
-        with suppress(Overloaded):  # a later checkpoint does it
-            self.locked(Database.shrink, wait_s)
+    def _is_in_eviction_cooldown(self) -> bool:
+        """Return whether an eviction has recently failed to make space on a full disk."""
+        evicted_at = self._futile_eviction_at
+        return evicted_at is not None and awake_time() < evicted_at + FUTILE_EVICTION_COOLDOWN_S
 
-    def sweep(self, wait_s: float) -> None:
-        self.read(eviction.sweep, wait_s)
+    def _free_disk_space(self, needed_bytes: int, timeout_s: float) -> None:
+        """Make space on a full disk for a write of ``needed_bytes``."""
+        # Evicting needs some space itself, so first free what can go without a transaction.
+        self.run(lambda database: database.folders.release_reserve(), timeout_s)
+        self.sweep_orphaned_files(timeout_s)
+        self.try_truncate_log(timeout_s)
 
-    def sweep_if_due(self, wait_s: float) -> None:
-        if self.read(lambda database: database.now() < database.state.sweep_at, wait_s):
+        compute_target = partial(eviction.compute_target_on_full_disk, write_bytes=needed_bytes)
+        target_bytes = self.run(compute_target, timeout_s)
+        self.evict(target_bytes, timeout_s)
+
+        # The database file shrinks only at a checkpoint.
+        self.try_truncate_log(timeout_s)
+
+    def try_truncate_log(self, timeout_s: float) -> None:
+        """Checkpoint and truncate SQLite's write-ahead log, unless another process prevents it."""
+        with suppress(Overloaded):  # A later checkpoint will do it.
+            self.run_locked(Database.truncate_log, timeout_s)
+
+    def sweep_orphaned_files(self, timeout_s: float) -> None:
+        """Delete the files of large values that belong to no entry."""
+        self.run(eviction.sweep_orphaned_files, timeout_s)
+
+    def sweep_orphaned_files_if_due(self, timeout_s: float) -> None:
+        """Delete the files that belong to no entry, unless some process has done so recently."""
+        if self.run(lambda database: database.now() < database.state.next_sweep_at, timeout_s):
             return
-        began = awake_time()
-        self.sweep(wait_s)
-        pause_s = max(SWEEP_PAUSE_FACTOR * (awake_time() - began), MIN_SWEEP_PAUSE_S)
 
-        def postpone(change: Transaction) -> None:
-            change.state.sweep_at = change.now + min(pause_s, eviction.TIDY_S)
+        started_at = awake_time()
+        self.sweep_orphaned_files(timeout_s)
+        duration_s = awake_time() - started_at
 
-        with suppress(Overloaded):
-            self.write_unsynced(postpone, 0.0)
+        # The longer a sweep takes, the rarer it is, so that sweeps take a tiny share of the time.
+        interval_s = max(SWEEP_INTERVAL_FACTOR * duration_s, MIN_SWEEP_INTERVAL_S)
+        interval_s = min(interval_s, eviction.MAX_CHECK_INTERVAL_S)
+
+        def schedule_next_sweep(transaction: Transaction) -> None:
+            transaction.state.next_sweep_at = transaction.now + interval_s
+
+        with suppress(Overloaded):  # At worst, the next sweep comes early.
+            self.write_without_sync(schedule_next_sweep, timeout_s=0.0)
 
     # --- failures -------------------------------------------------------------------------------
 
-    def _attempt(self, work: Callable[[Database], T], failures: list[Failure]) -> T:
+    def _run_once(
+        self, function: Callable[[Database], T], earlier_failures: list[FailureKind]
+    ) -> T:
+        """Call a function with the database, which is first opened or reopened if necessary."""
         database = self._database
-        # While this process was suspended, another host may have taken its marker for abandoned.
-        has_lapsed = self._marker is not None and self._marker.valid_until < monotonic()
-        if database is None or has_lapsed or self._pid != os.getpid() or not database.is_current():
-            database = None
-            self._close()
-        if Failure.DAMAGED not in failures:
-            return work(database or self._open())
-        # The second look is under the lock. The first may have met another process that was
-        # replacing the store, and only one must set it aside.
-        folders = self._enter()
 
-        def confirm() -> T:
+        # While this process was suspended, another host may have taken over the directory.
+        has_marker_expired = self._marker is not None and self._marker.valid_until < monotonic()
+        if (
+            database is None
+            or has_marker_expired
+            or self._pid != os.getpid()  # A forked child must not use its parent's connection.
+            or not database.is_current()  # The files were removed or replaced.
+        ):
+            database = None
+            self._close_and_unregister()
+
+        if FailureKind.DAMAGED in earlier_failures:
+            return self._run_or_quarantine(function)
+        return function(database or self._open_database())
+
+    def _run_or_quarantine(self, function: Callable[[Database], T]) -> T:
+        """Retry a function that has found the database damaged. If it still is, move it aside.
+
+        The retry holds the write lock, for two reasons. The first attempt may merely have met
+        another process that was replacing the database. And only one process must move it.
+        """
+        folders = self._open_folders()
+
+        def retry() -> T:
             try:
-                return work(self._database or self._open())
-            except _ERRORS as error:
-                if failure_of(error) is Failure.DAMAGED:
+                return function(self._database or self._open_database())
+            except _DATABASE_ERRORS as error:
+                if classify_error(error) is FailureKind.DAMAGED:
                     self._close_database()
-                    folders.set_aside(error)
+                    folders.quarantine_store(error)
                 raise
 
-        return folders.locked(confirm)
+        return folders.run_locked(retry)
 
-    def _recover(self, failure: Failure, error: Exception, failures: list[Failure]) -> None:
-        """Prepare a retry after a database error, or raise the error if no retry is left.
+    def _recover_or_raise(
+        self, error: Exception, failure: FailureKind, failures: list[FailureKind]
+    ) -> None:
+        """Prepare to retry a call after a database error, or raise if a retry would not help.
 
-        On a full disk this frees the reserved space, and otherwise closes the database for
-        reopening. ``failure`` is the error's kind, and is appended to the call's ``failures``.
+        Args:
+            error: The error.
+            failure: The kind of the error.
+            failures: The call's earlier failures. This failure is appended.
         """
         is_repeated = failure in failures
         failures.append(failure)
+
         match failure:
-            case Failure.FULL:
+            case FailureKind.FULL:
                 if self._folders is not None:
                     with suppress(OSError):
-                        self._folders.use_reserve()
-                is_final = is_repeated or self._database is not None
-            case Failure.FAILED:
-                self._close()
-                is_final = is_repeated
-            case Failure.DAMAGED | Failure.BUSY:
-                self._close()
-                is_final = len(failures) >= MAX_TRIES
+                        self._folders.release_reserve()
+                # Only opening the database is retried here. If it is open, the caller can evict.
+                should_retry = not is_repeated and self._database is None
+            case FailureKind.FAILED:
+                self._close_and_unregister()  # The retry reopens the database.
+                should_retry = not is_repeated
+            case FailureKind.DAMAGED | FailureKind.BUSY:
+                self._close_and_unregister()
+                should_retry = len(failures) < MAX_ATTEMPTS
             case _:
                 assert_never(failure)
-        if is_final:
-            raise self.public_error(error) from error
 
-    def public_error(self, error: Exception) -> Unavailable:
-        why = getattr(error, "strerror", None) or error
-        if failure_of(error) is Failure.FULL:
+        if not should_retry:
+            raise self.to_public_error(error) from error
+
+    def to_public_error(self, error: Exception) -> Unavailable:
+        """Translate an error of the disk or of SQLite into the error that the user should see."""
+        reason = getattr(error, "strerror", None) or error
+        if classify_error(error) is FailureKind.FULL:
             return DiskFull(
-                f"cannot write to {self._directory.name}: {why}; if its disk is full, free some "
+                f"cannot write to {self._directory.name}: {reason}; if its disk is full, free some "
                 "space, or remove that directory to empty the cache"
             )
-        return Unavailable(f"cannot use the local cache in {self._directory.name}: {why}")
+        return Unavailable(f"cannot use the local cache in {self._directory.name}: {reason}")
 
-    def _check_patience(self, wait: _Wait) -> None:
-        """Raise `Blocked` if another process has held the lock for too long without a commit.
+    def _raise_if_lock_is_stuck(self, wait: _LockWait) -> None:
+        """Raise `LockTimeout` if another process has held the lock too long without a commit.
 
-        If an earlier call has already waited about as long at the same commit, raise at once.
+        If an earlier call has already timed out at the same commit, this raises at once. A stopped
+        process thus costs one timeout in all, and not one for each call.
         """
-        commit = 0
-        if self._database is not None:
-            with suppress(*_ERRORS):
-                commit = self._database.read_state().commit
-        still_s = wait.note_commit(commit)
-        vain_commit, vain_s = self._vain_wait
-        if commit != vain_commit or vain_s < SAME_WAIT_SHARE * wait.seconds:
-            if still_s < wait.seconds:
+        commit_number = self._read_commit_number()
+        stalled_s = wait.seconds_without_progress(commit_number)
+
+        last_stall = self._last_stall
+        has_timed_out_before = (
+            last_stall is not None
+            and last_stall.commit_number == commit_number
+            and last_stall.duration_s >= EQUIVALENT_WAIT_SHARE * wait.timeout_s
+        )
+        if not has_timed_out_before:
+            if stalled_s < wait.timeout_s:
                 return
-            self._vain_wait = commit, still_s
-        raise Blocked(
+            self._last_stall = _Stall(commit_number, stalled_s)
+
+        raise LockTimeout(
             f"another process has locked {self._directory.name} and makes no progress; if it was "
             "stopped with Ctrl-Z, resume or end it"
         )
 
+    def _read_commit_number(self) -> int:
+        """Return the number of the latest commit. An unreadable database counts as a new one."""
+        if self._database is not None:
+            with suppress(*_DATABASE_ERRORS):
+                return self._database.read_state().commit_number
+        return 0
+
     # --- opening and closing --------------------------------------------------------------------
 
-    def _enter(self) -> Folders:
+    def _open_folders(self) -> CacheFolders:
+        """Open the cache's directory and register this process there, unless that is done."""
         if self._folders is None or self._marker is None:
-            self._folders = Folders(self._directory)
-            self._marker = self._folders.enter()
+            self._folders = CacheFolders(self._directory)
+            self._marker = self._folders.register_process()
         return self._folders
 
-    def _open(self) -> Database:
-        folders = self._enter()
+    def _open_database(self) -> Database:
+        """Open the database, creating an empty one if there is none."""
+        folders = self._open_folders()
         if not folders.store.exists():
-            folders.locked(partial(folders.create_store, create_database))
-        self._database = Database(folders)
-        self.store_id = self._database.state.id
-        if self._vain_wait[0] != self._database.state.commit:
-            self._vain_wait = -1, 0.0
-        return self._database
+            folders.run_locked(lambda: folders.create_store(create_database))
 
-    def close(self) -> None:
-        """Close the store until the next use."""
-        with self._mutex:
-            if not self._is_working:
-                with suppress(OSError):
-                    if self._database is not None and self._database.is_current():
-                        self.report_hits(at_once=True)
-                self._close()
+        database = Database(folders)
+        self._database = database
+        self.store_id = database.state.id
 
-    def leave(self, token: object, *, may_wait: bool) -> None:
-        """Forget a connection, and close the store if that was the last one.
+        stall = self._last_stall
+        if stall is not None and stall.commit_number != database.state.commit_number:
+            self._last_stall = None  # The process that was stuck has moved on.
+        return database
 
-        A finalizer must not wait, since its thread may hold any lock. It need not either: whoever
-        has the mutex is closing the store, or has a new connection that will leave later.
+    def connect(self) -> object:
+        """Register a new connection, and return a token to pass to `disconnect`."""
+        token = object()
+        self._connection_tokens.add(token)
+        return token
+
+    def disconnect(self, token: object, *, may_block: bool) -> None:
+        """Unregister a connection, and close the database if that was the last one.
+
+        A finalizer must pass ``may_block=False``, because its thread may be holding any lock.
         """
-        self.connections.discard(token)
-        if self.connections:
+        self._connection_tokens.discard(token)
+        if self._connection_tokens:
             return
-        if may_wait:
+
+        # If another thread has the mutex, skipping the close is safe: that thread is either closing
+        # the database, or has a new connection that will disconnect later.
+        if may_block:
             self.close()
         elif self._mutex.acquire(blocking=False):
             try:
@@ -395,88 +544,119 @@ class Engine:
             finally:
                 self._mutex.release()
 
+    def close(self) -> None:
+        """Save the pending hit counts, and close the database until its next use."""
+        with self._mutex:
+            if self._is_call_running:
+                return  # A signal handler or a finalizer has interrupted a call in this thread.
+
+            with suppress(OSError):
+                if self._database is not None and self._database.is_current():
+                    self.flush_hits(force=True)
+            self._close_and_unregister()
+
     def _close_database(self) -> None:
         database = self._database
         self._database = None
         if database is not None:
             database.close()
 
-    def _close(self) -> None:
+    def _close_and_unregister(self) -> None:
+        """Close the database, and remove the marker that shows that this process is using it."""
+        # Work on local copies, because a finalizer may enter this method again at any line.
         was_open = self._database is not None
-        folders = self._folders  # a finalizer may enter this method again at any line
+        folders = self._folders
         marker = self._marker
         self._close_database()
-        if folders and marker and self._pid == os.getpid():
+
+        # A forked child must leave its parent's marker alone.
+        if folders is not None and marker is not None and self._pid == os.getpid():
             marker.remove()
-            with suppress(OSError):  # the markers of killed workers would keep other hosts out
-                if not folders.count_users() and was_open:
-                    folders.keep_reserve()
+            with suppress(OSError):
+                # Counting also removes the markers of killed workers, which keep other hosts out.
+                is_last_process = folders.count_processes() == 0
+                if is_last_process and was_open:
+                    folders.refill_reserve()
+
         self._marker = None
         self._folders = None
         self._pid = os.getpid()
 
 
-class _Wait:
+class _LockWait:
     """One call's wait for a lock. Its timer restarts whenever another process commits."""
 
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
-        self._commit = -1
-        self._since = 0.0
-        self._pause_s = MIN_POLL_S
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._commit_number: int | None = None
+        self._last_progress_at = 0.0
+        self._poll_interval_s = MIN_POLL_INTERVAL_S
 
-    def note_commit(self, commit: int) -> float:
-        """Record the newest commit number, and return for how many seconds it has not changed."""
-        if commit != self._commit:
-            self._commit = commit
-            self._since = awake_time()
-        return awake_time() - self._since
+    def seconds_without_progress(self, commit_number: int) -> float:
+        """Record the latest commit number, and return for how many seconds it has not changed."""
+        if commit_number != self._commit_number:
+            self._commit_number = commit_number
+            self._last_progress_at = awake_time()
+        return awake_time() - self._last_progress_at
 
-    def pause(self) -> None:
-        time.sleep(self._pause_s)
-        self._pause_s = min(2 * self._pause_s, MAX_POLL_S)
+    def sleep(self) -> None:
+        """Sleep until the next attempt, with exponential backoff."""
+        time.sleep(self._poll_interval_s)
+        self._poll_interval_s = min(2 * self._poll_interval_s, MAX_POLL_INTERVAL_S)
 
 
-def _remove_files(done: Transaction) -> None:
-    for manifest in done.ended_files:
-        value_files.remove(done.database.folders, manifest)
+def _remove_obsolete_files(transaction: Transaction) -> None:
+    """Delete the files of the large values that a committed transaction has removed."""
+    for manifest in transaction.obsolete_files:
+        value_files.remove(transaction.database.folders, manifest)
 
 
 # --- the engines of this process ------------------------------------------------------------------
 
 _engines = WeakValueDictionary[Path, Engine]()
-_forking: list[Engine] = []
-_registry = threading.RLock()
+_engines_lock = threading.RLock()
+_engines_locked_for_fork: list[Engine] = []
 
 
-def engine_of(parent: Path) -> Engine:
-    with _registry:
-        return _engines.get(parent) or _engines.setdefault(parent, Engine(parent))
+def get_engine(parent: Path) -> Engine:
+    """Return this process's engine for the cache in a directory, creating it on first use."""
+    with _engines_lock:
+        engine = _engines.get(parent)
+        if engine is None:
+            # The lock is reentrant, so a signal handler may have added an engine in the meantime.
+            engine = _engines.setdefault(parent, Engine(parent))
+        return engine
 
 
 @atexit.register
-def _close_all() -> None:
-    with _registry:
+def _close_all_engines() -> None:
+    """Close all databases at exit, and clean up after worker processes that did not."""
+    with _engines_lock:
         engines = list(_engines.values())
+
     for engine in engines:
         engine.close()
-        forget_dead_users(engine._directory)
+        remove_dead_process_markers(engine._directory)
 
 
 def _before_fork() -> None:
-    """Close all stores: in a child, SQLite would believe that it has the parent's locks."""
-    _registry.acquire()
+    """Close all databases, and keep other threads from reopening them until the fork is over.
+
+    In the child, an open SQLite connection would believe that it holds the parent's locks.
+    """
+    _engines_lock.acquire()
     for engine in list(_engines.values()):
         engine._mutex.acquire()
-        _forking.append(engine)
+        _engines_locked_for_fork.append(engine)
         engine.close()
 
 
 def _after_fork() -> None:
-    """Release the locks. In the child, too, they belong to the thread that has forked."""
-    while _forking:
-        _forking.pop()._mutex.release()
-    _registry.release()
+    """Release the locks of `_before_fork`. In the child, too, the forking thread owns them."""
+    while _engines_locked_for_fork:
+        engine = _engines_locked_for_fork.pop()
+        engine._mutex.release()
+    _engines_lock.release()
 
 
 system.register_at_fork(

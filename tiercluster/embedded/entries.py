@@ -1,11 +1,13 @@
-"""Reading the entries of a database, and changing them in a `Transaction`. Raises as `Database`."""
+"""Reads the entries in a local cache's SQLite database, and changes them in transactions.
+
+Everything here may raise `CorruptionError`, OSError and the errors of sqlite3.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
-from itertools import starmap
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -36,381 +38,611 @@ from tiercluster.values.serialization import (
 
 from . import value_files
 from .database import Database
-from .rows import Damaged, Head, read_head
+from .rows import CorruptionError, EntryHeader, parse_header
 
 T = TypeVar("T")
 
-QUERY_KEYS: Final = 128  # in one statement
-ROW_BYTES: Final = 100  # an entry's overhead besides its key and its body
-RECORDS_SHARE: Final = 50  # see `Transaction._release_attachments`
-MIN_COMPRESSED_BYTES: Final = 512
-# After so many failures in a row, a transaction tries to compress only one value in so many.
-COMPRESSION_TRIES: Final = 4
-COMPRESSION_RETRY: Final = 32
-# An attachment's position is its entry's minus this, so that rows of similar size share pages.
-ATTACHED: Final = 2**56
-DRAWS: Final = 8  # distinct random values for `gain_of`; with few, a batch changes few index pages
-REPORT_S: Final = 2.0  # how long a process may delay recording its hits
-MAX_UNREPORTED: Final = 10_000  # entries with unrecorded hits
+MAX_KEYS_PER_QUERY: Final = 128
+ROW_OVERHEAD_BYTES: Final = 100  # what an entry takes besides its key and its body
+MIN_BYTES_TO_COMPRESS: Final = 512
+# After this many incompressible values in a row, a transaction only tries a sample of the rest.
+MAX_COMPRESSION_FAILURES: Final = 4
+COMPRESSION_SAMPLE_INTERVAL: Final = 32
+# An attachment's position is its entry's minus this offset, so rows of similar size share pages.
+ATTACHMENT_OFFSET: Final = 2**56
+# Attachments that outlive their large entries take about 1/50 of the space of such entries.
+ATTACHMENT_SPACE_DIVISOR: Final = 50
+# Priorities get a random jitter. With few distinct values, a batch changes few pages of the index.
+JITTER_STEPS: Final = 8
+HIT_FLUSH_DELAY_S: Final = 2.0  # how long a process may keep hit counts in memory
+MAX_PENDING_HITS: Final = 10_000  # for how many entries it may do so
 
-ANY_KIND: Final = "is_claim IN (0, 1)"  # without this, a search by key would not use the index
-LIVE_IN_RANGE: Final = "FROM entries WHERE key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
-_EXPIRES: Final = "nullif(?, 9e999)"  # NULL for infinity
-_INSERT: Final = f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
-_AFTER_ALL: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
+# This is always true, but without it a search by key would not use the index (is_claim, key).
+USE_KEY_INDEX: Final = "is_claim IN (0, 1)"
+_UNEXPIRED_IN_RANGE: Final = "key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
+_EXPIRY_OR_NULL: Final = "nullif(?, 9e999)"  # infinity is stored as NULL
+_INSERT_ENTRY: Final = (
+    f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRY_OR_NULL}, nullif(?, 0), ?, ?)"
+)
+_ABOVE_ALL_KEYS: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
 
 _log = logging.getLogger("tiercluster")
 
 
-def end_of(prefix: bytes) -> bytes:
-    """Return a bound that is above all keys with this prefix, and below all later ones."""
-    return prefix + _AFTER_ALL
+# --- keys -----------------------------------------------------------------------------------------
+# An encoded key consists of one byte with the length of its namespace, the namespace, and the rest.
 
 
-def is_internal(key: bytes, mark: bytes = b"\0") -> bool:
-    """Return whether the key is in an internal namespace that begins with ``mark``."""
-    return key.startswith(mark, 1) and key[0] >= len(mark)
+def prefix_upper_bound(prefix: bytes) -> bytes:
+    """Return a bound that sorts after all keys with this prefix, and before all later keys."""
+    return prefix + _ABOVE_ALL_KEYS
+
+
+def key_successor(key: bytes) -> bytes:
+    """Return the lowest possible key that sorts after this key."""
+    return key + b"\0"
+
+
+def is_internal_key(key: bytes) -> bool:
+    """Return whether the key belongs to the cache itself, like that of a lock or a tag."""
+    return key.startswith(b"\0", 1) and key[0] > 0
+
+
+def _is_tag_token_key(key: bytes) -> bool:
+    """Return whether the key is that of the internal entry which keeps a tag's values valid."""
+    return key.startswith(TAGS_MARK, 1) and key[0] >= len(TAGS_MARK)
 
 
 # --- reading --------------------------------------------------------------------------------------
 
 
-def _rows(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[Any]:
-    for start in range(0, len(keys), QUERY_KEYS):
-        some = list(map(bytearray, keys[start : start + QUERY_KEYS]))  # see `_row`
-        marks = "?" + ",?" * (len(some) - 1)
-        statement = f"SELECT {columns} FROM entries WHERE {ANY_KIND} AND key IN ({marks})"
-        yield from database.query(statement, some)
+def _select_by_keys(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[Any]:
+    """Yield these columns of each entry that has one of the keys."""
+    for start in range(0, len(keys), MAX_KEYS_PER_QUERY):
+        # Hot path: sqlite3 binds a bytearray faster than bytes.
+        batch = list(map(bytearray, keys[start : start + MAX_KEYS_PER_QUERY]))
+        placeholders = "?" + ",?" * (len(batch) - 1)
+        yield from database.query(
+            f"SELECT {columns} FROM entries WHERE {USE_KEY_INDEX} AND key IN ({placeholders})",
+            batch,
+        )
 
 
-def heads(database: Database, keys: Sequence[bytes]) -> dict[bytes, Head]:
-    """Return the metadata of these keys' entries, including entries that have expired."""
-    return {key: read_head(key, head) for key, head in _rows(database, "key, head", keys)}
+def read_headers(database: Database, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
+    """Return the headers of these keys' entries, including entries that have expired."""
+    rows = _select_by_keys(database, "key, head", keys)
+    return {key: parse_header(key, packed_header) for key, packed_header in rows}
 
 
-def heads_where(database: Database, condition: str, *parameters: object) -> list[Head]:
+def select_headers(database: Database, condition: str, *parameters: object) -> list[EntryHeader]:
+    """Return the headers of the entries that meet an SQL condition."""
     rows = database.query(f"SELECT key, head FROM entries WHERE {condition}", parameters)
-    return list(starmap(read_head, rows))
+    return [parse_header(key, packed_header) for key, packed_header in rows]
 
 
-def values(database: Database, keys: Sequence[bytes]) -> dict[bytes, tuple[Head, bytes | None]]:
-    """Return the live entries of these keys, and count a hit of each. A damaged value is None."""
-    found = {}
-    now = database.now()
-    hits = database.hits
-    report_at = now + REPORT_S
-    for key, packed, body in _rows(database, "key, head, body", keys):
-        head = read_head(key, packed)
-        if head.expires <= now:
-            if head.expires > database.state.time:
-                report_at = now  # a commit records the time, which no restart then turns back
-            continue
-        found[key] = head, _value(database, head, body)
-        hits[head.position] = hits.get(head.position, 0) + 1
-    database.report_at = min(database.report_at, report_at if len(hits) < MAX_UNREPORTED else now)
-    return found
+def read_values(
+    database: Database, keys: Sequence[bytes]
+) -> dict[bytes, tuple[EntryHeader, bytes | None]]:
+    """Return the header and the value of each key that has an unexpired entry.
 
-
-def _value(database: Database, head: Head, body: object) -> bytes | None:
-    """Return the value in a stored body, or None if it is damaged.
-
-    The entry's key and head are intact, so changes still find it, and the database stays in use.
+    The value is None if it is damaged. Each entry gets a hit, which is counted in memory and
+    written to the database later.
     """
-    if type(body) is bytes and xxh3_64_intdigest(body) == head.body_checksum:
-        if len(body) == head.size_bytes:
-            return body
-        size_bytes = min(head.size_bytes, MAX_VALUE_BYTES)
-        return value_files.expanded(database.decompressor, body, size_bytes)
-    warn_of_miss("it does not match its checksum")
-    return None
+    results = {}
+    now = database.now()
+    pending_hits = database.pending_hits
+    flush_at = now + HIT_FLUSH_DELAY_S
+
+    for key, packed_header, body in _select_by_keys(database, "key, head, body", keys):
+        header = parse_header(key, packed_header)
+        if header.expires_at <= now:
+            if header.expires_at > database.state.time:
+                # The entry expired after the last commit. A flush saves the current time, so that
+                # a restart with the clock set back cannot revive the entry.
+                flush_at = now
+            continue
+
+        results[key] = header, _decode_body(database, header, body)
+        pending_hits[header.position] = pending_hits.get(header.position, 0) + 1
+
+    if len(pending_hits) >= MAX_PENDING_HITS:
+        flush_at = now
+    database.flush_hits_at = min(database.flush_hits_at, flush_at)
+    return results
+
+
+def _decode_body(database: Database, header: EntryHeader, body: object) -> bytes | None:
+    """Verify and decompress the stored body of an entry. Return None if it is damaged.
+
+    A damaged body costs only this one value. The entry's key and header are intact, so writes and
+    deletes still find it, and the database can stay in use.
+    """
+    if type(body) is not bytes or xxh3_64_intdigest(body) != header.body_checksum:
+        warn_of_unreadable_value("it does not match its checksum")
+        return None
+
+    if len(body) == header.size_bytes:  # it was stored uncompressed
+        return body
+
+    size_bytes = min(header.size_bytes, MAX_VALUE_BYTES)
+    return value_files.decompress(database.decompressor, body, size_bytes)
 
 
 @lru_cache(maxsize=16)
-def warn_of_miss(why: str) -> None:
+def warn_of_unreadable_value(reason: str) -> None:
     """Log that a value cannot be read, once for each reason."""
-    _log.warning("a value in the local cache counts as a miss, because %s", why)
+    _log.warning("a value in the local cache counts as a miss, because %s", reason)
 
 
-def verify(after: bytes, database: Database) -> dict[bytes, bool]:
-    """Return whether each value is intact, for one batch of the keys that sort after ``after``."""
-    condition = "is_claim = 0 AND key > ? ORDER BY key LIMIT ?"
-    statement = f"SELECT key, head, body FROM entries WHERE {condition}"
-    is_intact = {}
-    for key, packed, body in database.query(statement, (after, QUERY_KEYS)):
-        is_intact[key] = _value(database, read_head(key, packed), body) is not None
-        if key <= after:
-            raise Damaged("its keys are out of order")
-    return is_intact
+def verify_next_batch(database: Database, after_key: bytes) -> dict[bytes, bool]:
+    """Verify the values of the next few keys after ``after_key``, in key order.
 
-
-def keys_between(database: Database, first: bytes, before: bytes, most: int) -> list[bytes]:
-    """Return the first live keys in a range, from the index alone."""
+    Returns:
+        For each of those keys, whether its value is intact. It is empty if no keys are left.
+    """
     rows = database.query(
-        f"SELECT CAST(key AS BLOB) {LIVE_IN_RANGE} AND {ANY_KIND} ORDER BY key LIMIT ?",
-        (first, before, database.now(), most),
+        "SELECT key, head, body FROM entries WHERE is_claim = 0 AND key > ? ORDER BY key LIMIT ?",
+        (after_key, MAX_KEYS_PER_QUERY),
     )
+
+    is_intact_by_key = {}
+    for key, packed_header, body in rows:
+        header = parse_header(key, packed_header)
+        is_intact_by_key[key] = _decode_body(database, header, body) is not None
+
+        # Only a corrupt index returns such a key, which could make the caller loop forever.
+        if key <= after_key:
+            raise CorruptionError("its keys are out of order")
+    return is_intact_by_key
+
+
+def list_keys(database: Database, start: bytes, end: bytes, *, limit: int) -> list[bytes]:
+    """Return the first unexpired keys from ``start`` up to, but not including, ``end``."""
+    rows = database.query(
+        f"SELECT CAST(key AS BLOB) FROM entries WHERE {_UNEXPIRED_IN_RANGE} AND {USE_KEY_INDEX}"
+        " ORDER BY key LIMIT ?",
+        (start, end, database.now(), limit),
+    )
+
+    # The query reads only the index, which has no checksums. Damage may turn a key into NULL, or
+    # put it in the wrong place.
     keys = [key or b"" for (key,) in rows]
-    if keys and (keys[0] < first or keys != sorted(keys)):
-        raise Damaged("its keys are out of order")
+    if keys and (keys[0] < start or keys != sorted(keys)):
+        raise CorruptionError("its keys are out of order")
     return keys
 
 
-def check_absence(database: Database, key: bytes) -> None:
-    """Raise `Damaged` if a corrupt index could be the reason why this key was not found."""
-    # 1. A key in the index is damaged, and leads the search for another key astray.
-    # 2. A delete of that other key finds nothing, and is acknowledged.
-    # 3. The page gets more keys, searches take another way, and the deleted value is found.
-    # A search that was led astray ends beside the damaged key, so its two neighbours are verified.
-    heads_where(database, "(is_claim, key) >= (0, ?) ORDER BY is_claim, key LIMIT 1", key)
-    heads_where(database, "(is_claim, key) < (0, ?) ORDER BY is_claim DESC, key DESC LIMIT 1", key)
+def count_values(database: Database, prefix: bytes, now: float) -> int:
+    """Return how many keys with this prefix have a value that is unexpired at ``now``."""
+    [(count,)] = database.query(
+        f"SELECT count(*) FROM entries WHERE {_UNEXPIRED_IN_RANGE} AND is_claim = 0",
+        (prefix, prefix_upper_bound(prefix), now),
+    )
+    return int(count)
+
+
+def verify_index_near(database: Database, key: bytes) -> None:
+    """Raise `CorruptionError` if a corrupt index could be the reason why a key was not found.
+
+    Without this check, a deleted value could come back:
+
+    1. A damaged key in the index misdirects the search for another key.
+    2. A delete of that other key finds nothing, and is acknowledged.
+    3. More keys are added, searches take a different path, and the deleted value is found again.
+
+    A misdirected search ends next to the damaged key. So it is enough to read the headers of the
+    two neighbouring entries, which verifies their checksums.
+    """
+    next_entry = "(is_claim, key) >= (0, ?) ORDER BY is_claim, key LIMIT 1"
+    previous_entry = "(is_claim, key) < (0, ?) ORDER BY is_claim DESC, key DESC LIMIT 1"
+    select_headers(database, next_entry, key)
+    select_headers(database, previous_entry, key)
 
 
 # --- changing -------------------------------------------------------------------------------------
 
 
 class Transaction:
-    """Changes that take effect together. It needs the directory's lock.
+    """A set of changes that take effect together. The caller must hold the directory's lock.
 
-    The changes are collected, and written at the end with one statement for each kind. So reads do
-    not see them, and a key must be changed only once.
+    Insertions and removals are collected, and written at the end with one statement for each kind.
+    Reads within the transaction therefore do not see them, and a key must be changed only once.
 
     Attributes:
-        now: The store's time.
-        needs_sync: The change must be on disk before it is acknowledged.
-        ended_files: The large values to remove after the commit.
+        state: The cache's global state, which is saved with the commit.
+        now: The time on the cache's clock when the transaction began.
+        needs_sync: Whether the commit must be on disk before it is acknowledged.
+        obsolete_files: The large values whose files should be deleted after the commit.
     """
 
     def __init__(self, database: Database) -> None:
         self.database = database
         self.needs_sync = False
-        self.ended_files: list[Manifest] = []
-        self._removed: dict[int, Head] = {}
-        self._rows: list[tuple[object, ...]] = []
-        self._ranks: list[tuple[object, ...]] = []
-        self._uncompressed = 0  # consecutive values that were stored uncompressed
+        self.obsolete_files: list[Manifest] = []
+        self._removed_by_position: dict[int, EntryHeader] = {}
+        self._new_entry_rows: list[tuple[object, ...]] = []
+        self._new_rank_rows: list[tuple[object, ...]] = []
+        self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
 
-    def run(self, change: Callable[[Transaction], T]) -> T:
+    def run(self, make_changes: Callable[[Transaction], T]) -> T:
+        """Call ``make_changes`` with this transaction, commit, and return the function's result."""
         database = self.database
-        with database.sql as sql:  # its exit is C code, which no KeyboardInterrupt can skip
+
+        # The commit or rollback at the end of this block is C code, which Ctrl-C cannot skip.
+        with database.sql as sql:
             sql.execute("BEGIN IMMEDIATE")
-            self.state = state = database.read_state()
-            self.now = state.time
-            state.commit += 1
-            # Versions thereby also exceed those of a lost database, on which callers have claims.
-            state.version = max(state.version, int(state.unix_time * 1e6))
-            self._count_hits()
-            result = change(self)
-            self._write()
-            sql.execute("UPDATE state SET packed = ?", (state.pack(),))
-        # An earlier removal counts, too:
+            self._load_state()
+            self._write_pending_hits()
+            result = make_changes(self)
+            self._write_collected_changes()
+            sql.execute("UPDATE state SET packed = ?", (self.state.pack(),))
+
+        # A removal must be synced even if an earlier commit made it. Otherwise:
         # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
         # 2. We write or delete that key. It has no entry, so we seem to remove nothing.
         # 3. A power cut undoes both commits, and the old value is back.
-        self.needs_sync |= state.last_removal > database.synced_commit()
+        if self.state.last_removal_commit > database.read_synced_commit():
+            self.needs_sync = True
         return result
 
-    def live(self, keys: Sequence[bytes]) -> dict[bytes, Head]:
-        """Return the metadata of these keys' unexpired entries, and delete the expired entries."""
-        found = heads(self.database, keys)
-        for head in [head for head in found.values() if head.expires <= self.now]:
-            self.remove(found.pop(head.key))
-        return found
+    def _load_state(self) -> None:
+        """Read the cache's global state, and advance its counters for this commit."""
+        state = self.database.read_state()
+        self.state = state
+        self.now = state.time
+        state.commit_number += 1
 
-    def intact_value(self, head: Head) -> bytes | None:
-        """Return an entry's value. If that is damaged, remove the entry and return None."""
-        statement = "SELECT max(body) FROM entries WHERE position = ?"
-        [(body,)] = self.database.query(statement, (head.position,))
-        if (value := _value(self.database, head, body)) is None:
-            self.remove(head)
-        return value
+        # Versions follow the wall clock, so that a new database never reuses the versions of a lost
+        # one. Callers may still hold those for a compare-and-set.
+        unix_microseconds = int(state.unix_time * 1e6)
+        state.last_version = max(state.last_version, unix_microseconds)
 
-    def expiry(self, ttl_s: float | None) -> float:
-        return inf if ttl_s is None else self.now + ttl_s
+    def find_unexpired(self, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
+        """Return the headers of these keys' unexpired entries, and remove the expired entries."""
+        unexpired = {}
+        for key, header in read_headers(self.database, keys).items():
+            if header.expires_at <= self.now:
+                self.remove(header)
+            else:
+                unexpired[key] = header
+        return unexpired
 
-    def remove(self, head: Head, *, ends_claim: bool = False) -> None:
-        """Remove an entry.
-
-        Args:
-            head: The entry.
-            ends_claim: The caller has named the entry's version. If the entry is a claim (a
-                placeholder for a result), its removal is then no invalidation, and needs no sync.
-        """
-        if head.position in self._removed:
-            return
-        self._removed[head.position] = head
-        if not (ends_claim and is_claim(head.front, head.flags)):
-            self._note_removal(head.key)
-        if head.file_bytes and (manifest := manifest_in(head.front, head.flags)):
-            self.state.file_bytes -= head.file_bytes
-            self.ended_files.append(manifest)
-
-    def _note_removal(self, key: bytes) -> None:
-        """Require an fsync of this commit if it removes a user's value or invalidates a tag.
-
-        A power cut may harmlessly bring back locks and catalog entries.
-        """
-        if not is_internal(key) or is_internal(key, TAGS_MARK):
-            self.state.last_removal = self.state.commit
-
-    def retime(self, head: Head, expires: float) -> None:
-        """Change the time at which an entry expires."""
-        if expires < head.expires:
-            self._note_removal(head.key)
-        self.needs_sync |= bool(head.flags & PERSISTENT)
-        self.database.query(
-            f"UPDATE entries SET expires = {_EXPIRES}, head = ? WHERE position = ?",
-            (expires, head._replace(expires=expires).pack(), head.position),
+    def read_value(self, header: EntryHeader) -> bytes | None:
+        """Return an entry's value. If the value is damaged, remove the entry and return None."""
+        # With max(), there is a result (NULL) even if damage has made the row disappear.
+        [(body,)] = self.database.query(
+            "SELECT max(body) FROM entries WHERE position = ?", (header.position,)
         )
 
-    def pin(self, head: Head, until: float) -> None:
-        """Protect an entry from eviction until this time.
+        value = _decode_body(self.database, header, body)
+        if value is None:
+            self.remove(header)
+        return value
 
-        A caller is computing a new result, and can store it only if this entry's version still
-        exists.
+    def expiry_time(self, ttl_s: float | None) -> float:
+        """Return when an entry with this TTL expires if it is stored now."""
+        return inf if ttl_s is None else self.now + ttl_s
+
+    def remove(self, header: EntryHeader, *, by_version: bool = False) -> None:
+        """Remove an entry. The files of a large value are deleted after the commit.
+
+        Args:
+            header: The entry's header.
+            by_version: Whether the caller named the entry's exact version, as in a compare-and-set.
         """
-        statement = "UPDATE ranks SET pinned_until = ? WHERE position = ?"
-        self.database.query(statement, (until, head.position))
+        if header.position in self._removed_by_position:
+            return
+        self._removed_by_position[header.position] = header
+
+        # A claim is a placeholder for a result that is being computed. When its owner removes it,
+        # that invalidates nothing, so a power cut may undo the removal.
+        is_releasing_claim = by_version and is_claim(header.value_prefix, header.flags)
+        if not is_releasing_claim:
+            self._make_removal_durable(header.key)
+
+        if header.file_bytes:
+            manifest = manifest_in(header.value_prefix, header.flags)
+            if manifest is not None:
+                self.state.file_bytes -= header.file_bytes
+                self.obsolete_files.append(manifest)
+
+    def _make_removal_durable(self, key: bytes) -> None:
+        """Require an fsync of this commit if it removes a user's value or invalidates a tag.
+
+        It does no harm if a power cut brings back other internal entries, such as locks.
+        """
+        if not is_internal_key(key) or _is_tag_token_key(key):
+            self.state.last_removal_commit = self.state.commit_number
+
+    def set_expiry(self, header: EntryHeader, expires_at: float) -> None:
+        """Change the time at which an entry expires."""
+        if expires_at < header.expires_at:
+            # Like a delete, an earlier expiry must not be undone by a power cut.
+            self._make_removal_durable(header.key)
+        if header.flags & PERSISTENT:
+            self.needs_sync = True
+
+        new_header = header._replace(expires_at=expires_at)
+        self.database.query(
+            f"UPDATE entries SET expires = {_EXPIRY_OR_NULL}, head = ? WHERE position = ?",
+            (expires_at, new_header.pack(), header.position),
+        )
+
+    def pin(self, header: EntryHeader, until: float) -> None:
+        """Protect an entry from eviction until the given time."""
+        self.database.query(
+            "UPDATE ranks SET pinned_until = ? WHERE position = ?", (until, header.position)
+        )
 
     def add(
         self,
         key: bytes,
         value: bytes,
         flags: int,
-        expires: float,
-        attached: Attachment | None = None,
+        expires_at: float,
+        *,
+        attachment: Attachment | None = None,
         cost_s: float = 0.0,
     ) -> int:
-        """Store an entry, and return its version.
+        """Store a new entry, and return its version. The caller must have removed any old entry.
 
-        The caller must have removed any earlier entries under the key and under the attachment's
-        key. ``cost_s`` is the value's computing time, as in `StoreOp`.
+        Args:
+            key: The encoded key.
+            value: The encoded value. For a large value, this is the manifest that lists its files.
+            flags: The value's encoding, persistence and approximate cost.
+            expires_at: The time of expiry, on the cache's clock.
+            attachment: A small bookkeeping entry to store together with this entry.
+            cost_s: How long the value took to compute, if known more exactly than in ``flags``.
         """
-        state = self.state
-        state.version += 1
+        self.state.last_version += 1
         if flags & PERSISTENT:
             self.needs_sync = True
-        front = head_of(value, flags)
-        manifest = manifest_in(front, flags) if front else None
-        if expires <= self.now:
-            self.ended_files += filter(None, [manifest])
-            return state.version
-        file_bytes = value_files.size_of(self.database.folders, manifest) if manifest else 0
-        body = value if len(value) < MIN_COMPRESSED_BYTES else self._compressed(value)
-        size_bytes = ROW_BYTES + 2 * len(key) + len(body) + file_bytes
-        state.file_bytes += file_bytes
-        state.position += size_bytes
-        position = state.position - counted_bytes(size_bytes, state.limit_bytes) + 1
-        facts = position, state.version, expires, flags, len(value), xxh3_64_intdigest(body)
-        head = Head(*facts, file_bytes, attached is not None, front, key)
-        self._rows.append(_row(head, body, manifest.id if manifest else 0))
-        self._rank(head, size_bytes, cost_s)
-        if attached is not None:
-            self._attach(head, attached)
-        return state.version
 
-    def _attach(self, owner: Head, attached: Attachment) -> None:
-        key, value, ttl_s = attached
-        position = owner.position - ATTACHED
-        expires = self.expiry(ttl_s)
-        flags = RAW | (owner.flags & ~ENCODING)
-        facts = position, owner.version, expires, flags, len(value), xxh3_64_intdigest(value)
-        head = Head(*facts, 0, False, b"", key)  # noqa: FBT003 - keywords would slow each miss
-        self._rows.append(_row(head, value, 0))
-        self.state.position += ROW_BYTES + 2 * len(key) + len(value)
+        value_prefix = head_of(value, flags)
+        manifest = manifest_in(value_prefix, flags) if value_prefix else None
+        if expires_at <= self.now:
+            # Nobody could ever read this entry, so it is not stored, and its files are not needed.
+            if manifest is not None:
+                self.obsolete_files.append(manifest)
+            return self.state.last_version
 
-    def _compressed(self, value: bytes) -> bytes:
-        """Return the value, compressed if that pays.
+        file_bytes = value_files.total_size(self.database.folders, manifest) if manifest else 0
+        self.state.file_bytes += file_bytes
+        body = self._compress_if_worthwhile(value)
+        disk_bytes = _estimate_row_bytes(key, body) + file_bytes
 
-        The values of a batch tend to be alike, so after several failures only a few are tried.
-        """
-        self._uncompressed += 1
-        if self._uncompressed > COMPRESSION_TRIES and self._uncompressed % COMPRESSION_RETRY:
-            return value
-        body = value_files.compressed(self.database.compressor, value)
-        if body is None:
-            return value
-        self._uncompressed = 0
-        return body
-
-    # --- ranks: see `operations/ranking.py` -----------------------------------------------------
-
-    def _rank(self, head: Head, size_bytes: int, cost_s: float) -> None:
-        state = self.state
-        if is_claim(head.front, head.flags):
-            return
-        if is_internal(head.key, TAGS_MARK):
-            state.tokens += 1
-            self._ranks.append((head.position, TOKEN_PRIORITY + state.tokens, 0, size_bytes, 0))
-            return
-        if head.file_bytes:
-            cost_s = unseal(head.front).metadata.cost_s
-        cost = (cost_s or COSTS_S[(head.flags & COST) >> COST_SHIFT]) / size_bytes
-        draw = xxh3_64_intdigest(head.key, head.version) % DRAWS / DRAWS
-        priority = state.clock + gain_of(cost, 0, draw)
-        if not is_internal(head.key):
-            state.newest = priority
-        self._ranks.append((head.position, priority, cost + BASE_COST, size_bytes, 1))
-
-    def _count_hits(self) -> None:
-        database = self.database
-        database.report_at = inf
-        if not database.hits:
-            return
-        counted = f"min(hits + ?2, {MAX_HITS})"
-        database.sql.executemany(
-            f"UPDATE ranks SET hits = {counted}, priority = CASE WHEN priority >= {TOKEN_PRIORITY}"
-            f" THEN {TOKEN_PRIORITY} + ?3 ELSE ?4 + (1 + {counted}) * cost END WHERE position = ?1",
-            [(*hit, self.state.tokens, self.state.clock) for hit in sorted(database.hits.items())],
+        header = EntryHeader(
+            position=self._allocate_position(disk_bytes),
+            version=self.state.last_version,
+            expires_at=expires_at,
+            flags=flags,
+            size_bytes=len(value),
+            body_checksum=xxh3_64_intdigest(body),
+            file_bytes=file_bytes,
+            has_attachment=attachment is not None,
+            value_prefix=value_prefix,
+            key=key,
         )
-        database.hits.clear()
+        self._new_entry_rows.append(_build_entry_row(header, body, manifest))
+        self._add_eviction_rank(header, disk_bytes, cost_s)
+        if attachment is not None:
+            self._add_attachment(header, attachment)
+        return header.version
 
-    def _write(self) -> None:
-        sql = self.database.sql
-        if self._rows and self.database.is_disk_tight:
-            self.database.folders.check_space(0)
-        if positions := [(position,) for position in self._removed]:
-            deleted = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
-            if deleted.rowcount != len(positions):
-                raise Damaged("an entry is not in its place")
-            self._release_attachments()
-            sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
-        if self._rows:
-            sql.executemany(_INSERT, self._rows)
-        if self._ranks:
-            sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
+    def _allocate_position(self, disk_bytes: int) -> int:
+        """Count the bytes of a new entry as written, and return the entry's row id."""
+        state = self.state
+        state.written_bytes += disk_bytes
 
-    def _release_attachments(self) -> None:
-        """Make the bookkeeping records that were stored with the removed entries evictable.
+        # The most recently written bytes are evicted last. A huge value counts as smaller than it
+        # is, or it would lose that protection at the very next write.
+        capped_bytes = counted_bytes(disk_bytes, state.limit_bytes)
+        return state.written_bytes - capped_bytes + 1
 
-        Such a record (attachment) has no eviction priority while its entry exists. It outlasts a
-        cached function's result for a while, so that it can explain why a later call misses. The
-        smaller it is beside the result, the longer it stays: such records then take about
-        1 / RECORDS_SHARE of the room that large results take.
+    def _add_attachment(self, owner: EntryHeader, attachment: Attachment) -> None:
+        """Store a small bookkeeping entry that belongs to the new entry ``owner``.
+
+        The attachment gets no eviction priority, so it stays for as long as its owner does.
         """
-        owners = [head for head in self._removed.values() if head.has_attachment]
-        if owners:
-            size = f"({ROW_BYTES} + 2 * length(key) + length(body))"
-            gain = f"cost * (0.5 + 1.0 * bytes / {size} / {RECORDS_SHARE})"
-            self.database.sql.executemany(
-                f"INSERT INTO ranks SELECT ?3, max(priority, ?2) + {gain}, cost,"
-                f" {size}, 0, 0, 0 FROM ranks, entries"
-                " WHERE ranks.position = ?1 AND entries.position = ?3",
-                [(head.position, self.state.clock, head.position - ATTACHED) for head in owners],
+        header = EntryHeader(
+            position=owner.position - ATTACHMENT_OFFSET,
+            version=owner.version,
+            expires_at=self.expiry_time(attachment.ttl),
+            flags=RAW | (owner.flags & ~ENCODING),  # raw bytes, with the owner's other flags
+            size_bytes=len(attachment.value),
+            body_checksum=xxh3_64_intdigest(attachment.value),
+            file_bytes=0,
+            has_attachment=False,
+            value_prefix=b"",
+            key=attachment.key,
+        )
+        self._new_entry_rows.append(_build_entry_row(header, attachment.value, manifest=None))
+        self.state.written_bytes += _estimate_row_bytes(attachment.key, attachment.value)
+
+    def _compress_if_worthwhile(self, value: bytes) -> bytes:
+        """Return the value compressed, or unchanged if compression would save too little."""
+        if len(value) < MIN_BYTES_TO_COMPRESS:
+            return value
+
+        # The values of a batch tend to be alike, so after several failures only a sample is tried.
+        self._uncompressed_streak += 1
+        has_failed_often = self._uncompressed_streak > MAX_COMPRESSION_FAILURES
+        is_sampled = self._uncompressed_streak % COMPRESSION_SAMPLE_INTERVAL == 0
+        if has_failed_often and not is_sampled:
+            return value
+
+        compressed = value_files.try_compress(self.database.compressor, value)
+        if compressed is None:
+            return value
+
+        self._uncompressed_streak = 0
+        return compressed
+
+    # --- eviction priorities, which `operations/ranking.py` explains ------------------------------
+
+    def _add_eviction_rank(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
+        """Give a new entry its place in the eviction order. The lowest priority goes first."""
+        if is_claim(header.value_prefix, header.flags):
+            return  # A placeholder must stay until its result has been computed.
+
+        if _is_tag_token_key(header.key):
+            # Evicting a tag's token invalidates all values with the tag, so it ranks above them.
+            self.state.tag_token_count += 1
+            priority = TOKEN_PRIORITY + self.state.tag_token_count
+            self._new_rank_rows.append((header.position, priority, 0, disk_bytes, 0))
+        else:
+            self._rank_by_cost(header, disk_bytes, cost_s)
+
+    def _rank_by_cost(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
+        """Give a new value an eviction priority that grows with its computing time per byte."""
+        cost_per_byte = _computing_time_s(header, cost_s) / disk_bytes
+
+        # Without jitter, values of equal cost would be evicted oldest first, and a loop over
+        # slightly more values than the cache holds would never get a hit.
+        jitter_step = xxh3_64_intdigest(header.key, seed=header.version) % JITTER_STEPS
+        jitter = jitter_step / JITTER_STEPS
+
+        priority = self.state.base_priority + gain_of(cost_per_byte, hits=0, draw=jitter)
+        if not is_internal_key(header.key):
+            self.state.newest_priority = priority
+
+        is_new = 1  # New entries are evicted last, whatever their priority.
+        rank_row = (header.position, priority, cost_per_byte + BASE_COST, disk_bytes, is_new)
+        self._new_rank_rows.append(rank_row)
+
+    def _write_pending_hits(self) -> None:
+        """Save the hits that were counted in memory, which raises their entries' priorities.
+
+        A value's new priority grows with its hits and its cost. The token of a tag gets the
+        priority of the newest token.
+        """
+        database = self.database
+        database.flush_hits_at = inf
+        if not database.pending_hits:
+            return
+
+        # The parameters are numbered, because binding them by name is slower for many rows.
+        total_hits = f"min(hits + ?2, {MAX_HITS})"
+        statement = f"""
+            UPDATE ranks
+            SET hits = {total_hits},
+                priority = CASE
+                    WHEN priority >= {TOKEN_PRIORITY} THEN {TOKEN_PRIORITY} + ?3
+                    ELSE ?4 + (1 + {total_hits}) * cost
+                END
+            WHERE position = ?1
+        """
+        parameters = [
+            (position, new_hits, self.state.tag_token_count, self.state.base_priority)
+            for position, new_hits in sorted(database.pending_hits.items())
+        ]
+        database.sql.executemany(statement, parameters)
+        database.pending_hits.clear()
+
+    def _make_attachments_evictable(self) -> None:
+        """Give an eviction priority to the attachments of the entries that are being removed.
+
+        An attachment is a small record about a cached function's result. It outlives the result for
+        a while, so that it can explain why a later call misses. The smaller it is compared to the
+        result, the longer it stays.
+        """
+        owners = [header for header in self._removed_by_position.values() if header.has_attachment]
+        if not owners:
+            return
+
+        # `priority`, `cost` and `bytes` are the owner's. `key` and `body` are the attachment's.
+        attachment_bytes = f"({ROW_OVERHEAD_BYTES} + 2 * length(key) + length(body))"
+        bonus = f"cost * (0.5 + 1.0 * bytes / {attachment_bytes} / {ATTACHMENT_SPACE_DIVISOR})"
+        statement = f"""
+            INSERT INTO ranks (position, priority, cost, bytes, is_new)
+            SELECT :attachment, max(priority, :base_priority) + {bonus}, cost, {attachment_bytes}, 0
+            FROM ranks, entries
+            WHERE ranks.position = :owner AND entries.position = :attachment
+        """
+        parameters = [
+            {
+                "owner": owner.position,
+                "attachment": owner.position - ATTACHMENT_OFFSET,
+                "base_priority": self.state.base_priority,
+            }
+            for owner in owners
+        ]
+        self.database.sql.executemany(statement, parameters)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    def _write_collected_changes(self) -> None:
+        """Run the SQL statements for the removals and insertions that were collected."""
+        database = self.database
+        if self._new_entry_rows and database.is_disk_nearly_full:
+            # New entries must not take the last free space, which an eviction would need.
+            database.folders.require_free_space(0)
+
+        if self._removed_by_position:
+            self._delete_removed_rows()
+
+        if self._new_entry_rows:
+            database.sql.executemany(_INSERT_ENTRY, self._new_entry_rows)
+        if self._new_rank_rows:
+            database.sql.executemany(
+                "INSERT INTO ranks (position, priority, cost, bytes, is_new)"
+                " VALUES (?, ?, ?, ?, ?)",
+                self._new_rank_rows,
             )
 
+    def _delete_removed_rows(self) -> None:
+        """Delete the rows of the removed entries from both tables."""
+        sql = self.database.sql
+        positions = [(position,) for position in self._removed_by_position]
 
-def remove_damaged(keys: Sequence[bytes], change: Transaction) -> None:
-    """Remove those of these entries whose values are still damaged, and not rewritten meanwhile."""
-    for head in change.live(keys).values():
-        change.intact_value(head)
+        cursor = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
+        if cursor.rowcount != len(positions):
+            raise CorruptionError("an entry is not in its place")
+
+        self._make_attachments_evictable()  # This reads the ranks that are deleted next.
+        sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
 
 
-def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:
-    """Return the column values with which to insert one entry into the database.
+def remove_damaged(keys: Sequence[bytes], transaction: Transaction) -> None:
+    """Remove the entries of these keys, unless an intact value has been stored in the meantime."""
+    for header in transaction.find_unexpired(keys).values():
+        transaction.read_value(header)  # This removes the entry if its value is damaged.
 
-    They avoid bytes and None, for which sqlite3 would look for an adapter. That takes longer than a
-    copy into a bytearray.
+
+def _computing_time_s(header: EntryHeader, reported_cost_s: float) -> float:
+    """Return how long an entry's value took to compute, from the most exact source there is."""
+    if header.file_bytes:
+        exact_cost_s = unseal(header.value_prefix).metadata.cost_s  # A large value records it.
+    else:
+        exact_cost_s = reported_cost_s
+    if exact_cost_s:
+        return exact_cost_s
+
+    cost_class = (header.flags & COST) >> COST_SHIFT
+    return COSTS_S[cost_class]
+
+
+def _estimate_row_bytes(key: bytes, body: bytes) -> int:
+    """Estimate an entry's size in the database. Its key is stored in the table and in the index."""
+    return ROW_OVERHEAD_BYTES + 2 * len(key) + len(body)
+
+
+def _build_entry_row(
+    header: EntryHeader, body: bytes, manifest: Manifest | None
+) -> tuple[object, ...]:
+    """Return the column values with which to insert one entry into the table ``entries``.
+
+    This runs for every write, so it avoids bytes, bool and None where it can: sqlite3 looks for an
+    adapter for those types, which takes longer than a copy into a bytearray.
     """
-    packed = bytearray(head.pack())
-    kind = 1 if head.front and is_claim(head.front, head.flags) else 0
-    return head.position, kind, bytearray(head.key), head.expires, file_id, packed, bytearray(body)
+    is_placeholder = header.value_prefix and is_claim(header.value_prefix, header.flags)
+    file_id = manifest.id if manifest else 0  # The INSERT statement turns 0 into NULL.
+    return (
+        header.position,
+        1 if is_placeholder else 0,
+        bytearray(header.key),
+        header.expires_at,
+        file_id,
+        bytearray(header.pack()),
+        bytearray(body),
+    )

@@ -1,4 +1,4 @@
-"""The `AsyncConnection` to an embedded store. Any operation may wait, so all run in a thread."""
+"""The asyncio connection to a local cache. Any operation may block, so all run in a thread."""
 
 from __future__ import annotations
 
@@ -11,37 +11,46 @@ from tiercluster.common.threads import process
 from tiercluster.operations.interface import Counts
 from tiercluster.operations.operations import Operation
 
-from .connection import EmbeddedConnection, persistent_files
+from .connection import EmbeddedConnection, persistent_large_values
 
 FILE_THREADS: Final = 4
 
 
-class LoopConnection:
-    """An asyncio connection to a local cache, which any number of event loops may share."""
+class AsyncEmbeddedConnection:
+    """An `AsyncConnection` to a local cache, which any number of event loops may share."""
 
     def __init__(self, connection: EmbeddedConnection) -> None:
         self._connection = connection
-        self._threads: dict[object, Executor] = {}
+        self._executors: dict[object, Executor] = {}
 
     async def call(self, operation: Operation, timeout: float) -> None:
-        connection = self._connection
-        if manifests := persistent_files(operation):
-            await in_thread(self.file_threads(), partial(connection.sync, manifests, timeout))
-        # There is one thread, so that the cleanup of a cancelled call comes after that call.
-        await in_thread(self._executor(1), partial(connection.carry_out, operation, timeout))
+        """Run an operation in a background thread, and fill in its results."""
+        manifests = persistent_large_values(operation)
+        if manifests:
+            sync_files = partial(self._connection.sync_files, manifests, timeout)
+            await in_thread(self.file_threads(), sync_files)
+
+        # With a single thread, the cleanup after a cancelled call cannot overtake that call.
+        database_thread = self._get_executor(thread_count=1)
+        await in_thread(database_thread, partial(self._connection.execute, operation, timeout))
 
     def file_threads(self) -> Executor:
-        return self._executor(FILE_THREADS)
+        return self._get_executor(thread_count=FILE_THREADS)
 
-    def _executor(self, count: int) -> Executor:
-        name = process(), count  # the child of a fork has none of the threads
-        if (known := self._threads.get(name)) is not None:
-            return known
-        return self._threads.setdefault(name, ThreadPoolExecutor(count, "tiercluster-local"))
+    def _get_executor(self, thread_count: int) -> Executor:
+        """Return this process's thread pool of the given size, creating it on first use."""
+        # A forked child has none of its parent's threads, so it needs pools of its own.
+        pool_key = (process(), thread_count)
+        executor = self._executors.get(pool_key)
+        if executor is None:
+            new_executor = ThreadPoolExecutor(thread_count, thread_name_prefix="tiercluster-local")
+            # Another thread may have created the pool in the meantime.
+            executor = self._executors.setdefault(pool_key, new_executor)
+        return executor
 
     def counts(self) -> Counts:
         return self._connection.counts()
 
     def close(self) -> None:
-        self._threads = {}  # their threads end when they have nothing left to do
+        self._executors = {}  # The threads of a dropped pool end when they have nothing left to do.
         self._connection.close()

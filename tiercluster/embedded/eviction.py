@@ -1,13 +1,14 @@
-"""Keeps the store within its size and its disk, in short steps, by `operations/ranking.py`.
+"""Evicts entries, in short transactions, to keep a local cache within its size limit and its disk.
 
-Sizes are those on disk: the pages of the database, its log, and the files of large values.
+Sizes are those on disk: the pages of the database, its write-ahead log, and the files of large
+values. `operations/ranking.py` explains the order of eviction.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from tiercluster.operations.ranking import (
     HUGE_SHARE,
@@ -21,182 +22,270 @@ from tiercluster.values.keys import LOCKS_MARK
 
 from . import value_files
 from .database import PAGE_BYTES, Database
-from .directory import MIN_SPARE_BYTES, RESERVE_BYTES
-from .entries import ROW_BYTES, Transaction, heads_where
-from .rows import Head, read_head
+from .directory import BASE_RESERVE_BYTES, MIN_HEADROOM_BYTES
+from .entries import ROW_OVERHEAD_BYTES, Transaction, select_headers
+from .rows import EntryHeader, parse_header
 
-MIN_SIZE_BYTES: Final = 4 * 2**20  # of a cache
-STEP_ENTRIES: Final = 1000  # the most entries that one transaction removes
-STEP_BYTES: Final = 16 * 2**20  # the most bytes of database values that one transaction removes
-MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
-STEP_SETTLED: Final = 10_000  # the most entries that one transaction marks as no longer recent
-WRITE_FACTOR: Final = 12  # how many times its usual size a change may take in the log
-TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
-MAX_UNCHECKED_BYTES: Final = 2**20  # the most that is written between two checks of the size
-# The cache leaves a share of the space that it could take on its disk, up to a limit.
-SPARE_SHARE: Final = 10
-MAX_SPARE_BYTES: Final = 256 * 2**20
-LOGS_OF_OVERHEAD: Final = 3  # for the log, its reserve, and what is written before the next check
-CHECKS_A_LOG: Final = 4  # how often, at least, the size is checked while the log fills
+MIN_CACHE_BYTES: Final = 4 * 2**20
+MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few rows would often free none
+
+# The limits of one transaction.
+MAX_BATCH_ENTRIES: Final = 1000  # entries removed
+MAX_BATCH_BYTES: Final = 16 * 2**20  # bytes of values removed from the database
+MAX_AGED_ENTRIES: Final = 10_000  # entries marked as no longer new
+WORST_LOG_GROWTH_FACTOR: Final = 12  # how many times its usual size a change may take in the log
+
+# The cache's size is checked as soon as one of these limits is reached.
+MAX_CHECK_INTERVAL_S: Final = 60.0
+MAX_UNCHECKED_BYTES: Final = 2**20
+MIN_CHECKS_PER_LOG: Final = 4  # while the write-ahead log fills up once
+
+# The cache leaves free a tenth of the space that it could take on its disk, up to a limit.
+HEADROOM_DIVISOR: Final = 10
+MAX_HEADROOM_BYTES: Final = 256 * 2**20
+# In multiples of the log's size: the log, its reserve, and what is written before the next check.
+LOG_OVERHEAD_FACTOR: Final = 3
+
+_UNPINNED: Final = "FROM ranks CROSS JOIN entries USING (position) WHERE pinned_until <= :now"
+# The groups of entries to evict. A group is used only if all groups before it are empty.
+_EVICTION_GROUPS: Final = (
+    # The tokens of tags that have not been used for a long time.
+    f"{_UNPINNED} AND NOT is_new AND priority BETWEEN {TOKEN_PRIORITY} AND :max_unused_token",
+    # Older values, the lowest priority first.
+    f"{_UNPINNED} AND NOT is_new AND priority < :min_token ORDER BY priority",
+    # Recently written values, the oldest first.
+    f"{_UNPINNED} AND is_new AND position > :last_old_position ORDER BY position",
+    # Anything but locks. The namespace starts at the second byte of a key.
+    "FROM entries LEFT JOIN ranks USING (position) WHERE instr(key, :locks_namespace) != 2",
+)
 
 
-def is_due(database: Database) -> bool:
-    """Return whether to check the cache's size for eviction, after enough writes or enough time."""
+def is_size_check_due(database: Database) -> bool:
+    """Return whether enough was written, or enough time has passed, to check the cache's size."""
     state = database.state
-    unchecked_bytes = min(database.log_bytes // CHECKS_A_LOG, MAX_UNCHECKED_BYTES)
-    has_grown = state.position - state.tidied > unchecked_bytes
-    return has_grown or state.time > state.tidied_at + TIDY_S
+    unchecked_bytes = state.written_bytes - state.written_bytes_at_size_check
+    max_unchecked_bytes = min(database.log_limit_bytes // MIN_CHECKS_PER_LOG, MAX_UNCHECKED_BYTES)
+    if unchecked_bytes > max_unchecked_bytes:
+        return True
+    return state.time > state.size_checked_at + MAX_CHECK_INTERVAL_S
 
 
-def capacity(database: Database, written_bytes: int = 0) -> int:
+def compute_capacity(database: Database, uploaded_bytes: int = 0) -> int:
     """Return how many bytes the entries may take, given the size limit and the free disk space.
 
-    ``written_bytes`` is what an unfinished upload has already put on the disk.
-
-    On a disk that is nearly full, the cache only ceases to grow. If it shrank until there is space,
-    another program that fills the disk, or a snapshot that keeps deleted files, would empty it.
+    ``uploaded_bytes`` is what an unfinished upload has already put on the disk.
     """
     state = database.read_state()
     used_bytes = database.used_bytes()
-    disk_bytes = used_bytes + written_bytes + database.folders.free_bytes()
-    database.fit_log()
-    earlier_bytes = used_bytes - (state.position - state.tidied)
-    spare_bytes = min(max(disk_bytes // SPARE_SHARE, MIN_SPARE_BYTES), MAX_SPARE_BYTES)
-    on_disk = max(disk_bytes - spare_bytes, earlier_bytes, MIN_SIZE_BYTES)
-    limit_bytes = database.folders.limit_to_memory(state.limit_bytes)
-    return min(on_disk, limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
+    available_bytes = used_bytes + uploaded_bytes + database.folders.free_bytes()
+    database.adjust_log_limit()
+
+    # Leave some of the disk to other programs.
+    headroom_bytes = max(available_bytes // HEADROOM_DIVISOR, MIN_HEADROOM_BYTES)
+    headroom_bytes = min(headroom_bytes, MAX_HEADROOM_BYTES)
+
+    # On a nearly full disk, the cache stops growing but does not shrink. Otherwise another program
+    # that fills the disk, or a snapshot that keeps deleted files, would empty the cache.
+    unchecked_bytes = state.written_bytes - state.written_bytes_at_size_check
+    size_at_last_check = used_bytes - unchecked_bytes
+    allowed_by_disk = max(available_bytes - headroom_bytes, size_at_last_check, MIN_CACHE_BYTES)
+
+    # The size limit also has to cover the write-ahead log and the reserve file.
+    overhead_bytes = LOG_OVERHEAD_FACTOR * database.log_limit_bytes + BASE_RESERVE_BYTES
+    allowed_by_limit = database.folders.cap_to_memory_limit(state.limit_bytes) - overhead_bytes
+
+    return min(allowed_by_disk, allowed_by_limit)
 
 
-def room_on_full_disk(size_bytes: int, database: Database) -> int:
-    """Return the size to evict down to, after the disk has refused a write of ``size_bytes``.
-
-    If even evicting everything would not be enough, return the present size.
-    """
-    database.fit_log()
+def compute_target_on_full_disk(database: Database, write_bytes: int) -> int:
+    """Return the size to evict down to, after the disk has refused a write of ``write_bytes``."""
+    database.adjust_log_limit()
     used_bytes = database.used_bytes()
-    needed_bytes = size_bytes + MIN_SPARE_BYTES
-    left_bytes = database.folders.free_bytes()
-    if left_bytes < needed_bytes:  # else a quota is exceeded, and the free space means nothing
-        needed_bytes -= min(left_bytes, size_bytes)
-    return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
+    free_bytes = database.folders.free_bytes()
+    bytes_to_free = write_bytes + MIN_HEADROOM_BYTES
+
+    # Part of the write fits into the free space. But if the disk claims to have enough space, a
+    # quota must have refused the write, and the free space means nothing.
+    if free_bytes < bytes_to_free:
+        bytes_to_free -= min(free_bytes, write_bytes)
+
+    if bytes_to_free >= used_bytes:
+        return used_bytes  # Even evicting everything would not be enough, so evict nothing.
+    return used_bytes - bytes_to_free
 
 
-def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: int) -> bool:
+def is_worth_storing(
+    database: Database, *, size_bytes: int, cost_s: float, capacity_bytes: int
+) -> bool:
     """Return whether a value that need not be cached justifies the evictions it would cause.
 
-    It does if it fits anyway, or takes at most 1 / HUGE_SHARE of the cache. A larger value must not
-    displace entries that save far more computing time per byte.
+    A huge value must not displace entries that save far more computing time per byte.
+
+    Args:
+        database: The cache's database.
+        size_bytes: The space that the value would add.
+        cost_s: How long the value took to compute.
+        capacity_bytes: How much space all entries together may take.
     """
-    excess_bytes = database.used_bytes() + size_bytes - room_bytes
-    if excess_bytes <= 0 or HUGE_SHARE * size_bytes <= database.state.limit_bytes:
+    fits_without_eviction = database.used_bytes() + size_bytes <= capacity_bytes
+    is_huge = HUGE_SHARE * size_bytes > database.state.limit_bytes
+    if fits_without_eviction or not is_huge:
         return True
-    highest = database.state.clock + WORTH_FACTOR * gain_of(cost_s / size_bytes, 0, 0.5)
-    [(dearer_bytes,)] = database.query(
+
+    # Add up the unexpired entries whose eviction priority is far above the new value's.
+    priority_gain = gain_of(cost_s / size_bytes, hits=0, draw=0.5)
+    priority_threshold = database.state.base_priority + WORTH_FACTOR * priority_gain
+    [(more_valuable_bytes,)] = database.query(
         "SELECT total(bytes) FROM ranks WHERE priority > ? AND position NOT IN"
         " (SELECT position FROM entries WHERE expires <= ?)",
-        (highest, database.now()),
+        (priority_threshold, database.now()),
     )
-    return bool(dearer_bytes + size_bytes <= room_bytes)
+    return bool(more_valuable_bytes + size_bytes <= capacity_bytes)
 
 
-def step(room_bytes: int, change: Transaction) -> bool:
-    """Delete one batch of expired entries, or else evict live ones; True if more work remains.
+def evict_batch(transaction: Transaction, target_bytes: int) -> bool:
+    """Do one short step towards a cache of ``target_bytes``. Return whether more work remains.
 
-    Live entries are evicted only while the cache takes more than ``room_bytes`` on disk.
+    Expired entries are always deleted. Other entries are evicted only if none has expired, and the
+    cache is still too large.
     """
-    database = change.database
-    if not _settle(change):
+    # The order of eviction depends on which entries are still new, so update that first.
+    has_more_to_age = _age_new_entries(transaction)
+    if has_more_to_age:
         return True
-    excess_bytes = database.used_bytes() - room_bytes
-    expired = heads_where(database, "expires <= ? LIMIT ?", change.now, STEP_ENTRIES)
-    remove_some(change, expired)
+
+    database = transaction.database
+    excess_bytes = database.used_bytes() - target_bytes
+    expired = select_headers(database, "expires <= ? LIMIT ?", transaction.now, MAX_BATCH_ENTRIES)
+    remove_batch(transaction, expired)
+
     if excess_bytes > 0:
-        wanted_bytes = max(excess_bytes, MIN_EVICTED_BYTES)
-        if expired or remove_some(change, _victims(change, wanted_bytes)):
+        if expired:
+            return True  # The next step will see how much space that has freed.
+        victims = _choose_victims(transaction, max(excess_bytes, MIN_EVICTED_BYTES))
+        evicted = remove_batch(transaction, victims)
+        if evicted:
             return True
-    change.state.tidied = change.state.position
-    change.state.tidied_at = change.now
+
+    # The cache is small enough, or nothing is left to evict.
+    state = transaction.state
+    state.written_bytes_at_size_check = state.written_bytes
+    state.size_checked_at = transaction.now
     return False
 
 
-def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
-    """Delete the first of these entries, as many as suit one short transaction; return those."""
+def remove_batch(transaction: Transaction, headers: Iterable[EntryHeader]) -> list[EntryHeader]:
+    """Remove as many of these entries as suit one short transaction, and return those removed."""
+    # Even a removal takes space in the write-ahead log, which must fit on the disk.
+    database = transaction.database
+    affordable_bytes = database.folders.free_bytes() // WORST_LOG_GROWTH_FACTOR
+    log_budget_bytes = min(MAX_BATCH_BYTES, database.log_limit_bytes, affordable_bytes)
+
     removed = []
-    database = change.database
-    affordable_bytes = database.folders.free_bytes() // WRITE_FACTOR
-    left_bytes = min(STEP_BYTES, database.log_bytes, affordable_bytes)
-    for head in heads:
-        change.remove(head)
-        removed.append(head)
-        left_bytes -= PAGE_BYTES + head.size_bytes  # what it usually adds to the log
-        if left_bytes <= 0:
+    for header in headers:
+        transaction.remove(header)
+        removed.append(header)
+
+        log_budget_bytes -= PAGE_BYTES + header.size_bytes  # what a removal usually adds to the log
+        if log_budget_bytes <= 0:
             break
     return removed
 
 
-def _settle(change: Transaction) -> bool:
-    """Mark a batch of entries as no longer recently written, so that they are evicted normally.
+def _age_new_entries(transaction: Transaction) -> bool:
+    """Clear the flag ``is_new`` of a batch of entries. Return whether more entries are due.
 
-    Recently written entries are evicted last. Return False if more remain to be marked.
+    New entries are evicted last. An entry stops being new once a fixed share of the cache's size
+    has been written after it. An entry's position is the number of bytes written before it.
     """
-    state = change.state
-    disk_bytes = change.database.used_bytes() + change.database.folders.free_bytes()
-    share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE
-    last = state.position - share_bytes
-    if last <= state.settled:
-        return True
-    beyond = change.database.query(
+    state = transaction.state
+    database = transaction.database
+    available_bytes = database.used_bytes() + database.folders.free_bytes()
+    protected_bytes = min(state.limit_bytes, available_bytes) // NEWCOMERS_SHARE
+
+    start = state.last_old_position
+    end = state.written_bytes - protected_bytes
+    if end <= start:
+        return False
+
+    # If the range has too many entries for one transaction, stop at the first entry over the limit.
+    rows_over_limit = database.query(
         "SELECT position FROM ranks WHERE position > ? AND position < ? LIMIT 1 OFFSET ?",
-        (state.settled, last, STEP_SETTLED),
+        (start, end, MAX_AGED_ENTRIES),
     )
-    reached = max(beyond[0][0], state.settled + STEP_SETTLED) if beyond else last
-    statement = "UPDATE ranks SET is_new = 0 WHERE position > ? AND position <= ?"
-    change.database.query(statement, (state.settled, reached))
-    state.settled = reached
-    return not beyond
+    if rows_over_limit:
+        [(position,)] = rows_over_limit
+        end = max(position, start + MAX_AGED_ENTRIES)  # Advance even if the position is damaged.
+
+    database.query("UPDATE ranks SET is_new = 0 WHERE position > ? AND position <= ?", (start, end))
+    state.last_old_position = end
+    return bool(rows_over_limit)
 
 
-def _victims(change: Transaction, wanted_bytes: int) -> Iterator[Head]:
-    """Yield the entries to evict next, until they add up to ``wanted_bytes``.
+def _choose_victims(transaction: Transaction, bytes_to_free: int) -> Iterator[EntryHeader]:
+    """Yield the entries to evict next, until their sizes add up to ``bytes_to_free``."""
+    state = transaction.state
+    max_count = min(bytes_to_free // ROW_OVERHEAD_BYTES + 1, MAX_BATCH_ENTRIES)
 
-    They come from the first non-empty class of: unused tag tokens, older entries by priority,
-    recent entries by age, and anything but locks.
-    """
-    state = change.state
-    unused = TOKEN_PRIORITY + state.tokens - kept_tokens(state.limit_bytes)
-    ranked = "FROM ranks CROSS JOIN entries USING (position) WHERE pinned_until <= ?1 AND"
-    classes = (
-        (f"{ranked} NOT is_new AND priority BETWEEN {TOKEN_PRIORITY} AND ?2", unused),
-        (f"{ranked} NOT is_new AND priority < ?2 ORDER BY priority", TOKEN_PRIORITY),
-        (f"{ranked} is_new AND position > ?2 ORDER BY position", state.settled),
-        ("FROM entries LEFT JOIN ranks USING (position) WHERE instr(key, ?2) != 2", LOCKS_MARK),
-    )
-    columns = f"key, head, ifnull(priority + 0.0, 0), ifnull(bytes + 0, {ROW_BYTES})"
-    most = min(wanted_bytes // ROW_BYTES + 1, STEP_ENTRIES)
-    for source, bound in classes:
-        statement = f"SELECT {columns} {source} LIMIT ?3"
-        if rows := change.database.query(statement, (change.now, bound, most)):
-            break
-    for key, packed, priority, size_bytes in rows:
-        if priority < TOKEN_PRIORITY:
-            state.clock = max(state.clock, min(priority, state.newest))
-        yield read_head(key, packed)
-        wanted_bytes -= size_bytes
-        if wanted_bytes <= 0:
+    for key, packed_header, priority, size_bytes in _query_candidates(transaction, max_count):
+        is_tag_token = priority >= TOKEN_PRIORITY
+        if not is_tag_token:
+            # As in the GreedyDual algorithm, later priorities start from that of the last victim,
+            # so values that are no longer read fall behind. The cap keeps cheap values from
+            # inheriting the priority of a costly victim.
+            capped_priority = min(priority, state.newest_priority)
+            state.base_priority = max(state.base_priority, capped_priority)
+
+        yield parse_header(key, packed_header)
+        bytes_to_free -= size_bytes
+        if bytes_to_free <= 0:
             return
 
 
-def sweep(database: Database) -> None:
-    """Remove the files that have no entry, which a process has left when it was killed."""
+def _query_candidates(transaction: Transaction, max_count: int) -> list[Any]:
+    """Return the key, packed header, priority and size of the entries that should go first."""
+    state = transaction.state
 
-    def known() -> set[bytes]:
-        rows = database.query("SELECT file_id FROM entries WHERE file_id IS NOT NULL")
-        return {id for (id,) in rows}
+    # The priorities of tag tokens count up from TOKEN_PRIORITY, in the order of their last use.
+    newest_token_priority = TOKEN_PRIORITY + state.tag_token_count
+    parameters = {
+        "now": transaction.now,
+        "min_token": TOKEN_PRIORITY,
+        "max_unused_token": newest_token_priority - kept_tokens(state.limit_bytes),
+        "last_old_position": state.last_old_position,
+        "locks_namespace": LOCKS_MARK,
+        "max_count": max_count,
+    }
 
+    # Priorities and sizes have no checksum, and may be missing, so they are coerced to numbers.
+    columns = f"key, head, ifnull(priority + 0.0, 0), ifnull(bytes + 0, {ROW_OVERHEAD_BYTES})"
+    for group in _EVICTION_GROUPS:
+        rows = transaction.database.query(f"SELECT {columns} {group} LIMIT :max_count", parameters)
+        if rows:
+            return rows
+    return []
+
+
+def sweep_orphaned_files(database: Database) -> None:
+    """Delete the files of large values that have no entry, as a killed process may leave behind."""
     database.folders.files.mkdir(exist_ok=True)
-    if suspects := value_files.unmarked(database.folders, known()):
-        stored = known()  # again: a writer stores its entry, and only then removes its marker
-        database.sync()  # or a power cut could bring back a costly entry without its file
-        for path in [path for path, id in suspects.items() if id not in stored]:
+    candidates = value_files.find_possible_orphans(database.folders, _read_file_ids(database))
+    if not candidates:
+        return
+
+    # Look again: a writer may just have stored its entry, and then removed its marker file.
+    ids_in_use = _read_file_ids(database)
+
+    # Without this sync, a power cut could bring back a removed entry whose file we have deleted.
+    database.sync()
+
+    for path, value_id in candidates.items():
+        if value_id not in ids_in_use:
             with suppress(OSError):
                 path.unlink()
+
+
+def _read_file_ids(database: Database) -> set[bytes]:
+    """Return the ids of all large values that have an entry."""
+    rows = database.query("SELECT file_id FROM entries WHERE file_id IS NOT NULL")
+    return {file_id for (file_id,) in rows}

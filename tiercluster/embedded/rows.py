@@ -1,7 +1,7 @@
-"""What the database holds: its tables, the head of an entry, and the state of the whole.
+"""The format of a local cache's SQLite database: its tables, entry headers and global state.
 
-SQLite does not notice a changed byte, so all that an answer depends on has a checksum. Ranks have
-none, as they only decide the order of eviction.
+SQLite does not notice a changed byte, so everything that an answer depends on has a checksum. The
+table ``ranks`` has none, because it only decides the order of eviction.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_digest
 
-# An entry's position counts the bytes that were written before it, so new rows are appended. Ranks
-# are apart, or counting a hit would rewrite a value. An entry without a rank is not to be evicted.
-# Claims are together in the index, so that a batch of them changes a few pages, and not one each.
+# - An entry's position is the number of bytes written before it, so new rows are always appended.
+# - Eviction priorities are in a separate table, `ranks`, so that counting a hit does not rewrite
+#   the value. An entry without a rank is not meant to be evicted.
+# - A claim is a placeholder for a result that is being computed. The index keeps claims together,
+#   so that a batch of claims changes only a few pages.
 SCHEMA: Final = (
     b"CREATE TABLE state (packed BLOB)",
     b"CREATE TABLE entries (position INTEGER PRIMARY KEY, is_claim INT, key BLOB, expires REAL,"
@@ -29,88 +31,98 @@ SCHEMA: Final = (
 )
 CHECKSUM_BYTES: Final = 8
 ID_BYTES: Final = 16
-UNKNOWN_BOOT: Final = 0
-CLOCK_JITTER_S: Final = 1.0  # by which two clocks may differ although neither was set
+UNKNOWN_BOOT: Final = 0  # stored instead of a hash if the system does not identify its boots
+CLOCK_JITTER_S: Final = 1.0  # how far two clocks may drift apart although neither was set
 
-_HEAD = Struct("<qqdBIQq?")
-_FRONT_AT = CHECKSUM_BYTES + _HEAD.size
-_STATE = Struct(f"<{ID_BYTES}sqQddd8q4d")
-_new = tuple.__new__  # half the time of a named tuple's own constructor
-
-
-class Damaged(Exception):
-    """The database's structure is not what was written, so none of its entries can be trusted."""
+_HEADER_FORMAT = Struct("<qqdBIQq?")  # the fields of `EntryHeader` up to `has_attachment`
+_VALUE_PREFIX_OFFSET = CHECKSUM_BYTES + _HEADER_FORMAT.size
+_STATE_FORMAT = Struct(f"<{ID_BYTES}sqQddd8q4d")  # the fields of `CacheState`
+_new_tuple = tuple.__new__
 
 
-def with_checksum(data: bytes, key: bytes = b"") -> bytes:
+class CorruptionError(Exception):
+    """Stored data is not what was written. If it is the database's structure, no entry is safe."""
+
+
+def add_checksum(data: bytes, key: bytes = b"") -> bytes:
+    """Put a checksum in front of the data. It also covers ``key``, which is stored elsewhere."""
     return xxh3_64_digest(key + data) + data
 
 
-def checked(stored: Any, key: Any = b"") -> bytes:
-    """Verify and strip the checksum in front of stored bytes, or raise `Damaged`.
-
-    The types are checked too, because damage can change the type of a column.
-    """
+def verify_and_strip_checksum(stored: Any, key: Any = b"") -> bytes:
+    """Return the data that was passed to `add_checksum`, or raise `CorruptionError`."""
+    # Damage can even change the type of a column.
     if type(stored) is bytes and type(key) is bytes:
         data = stored[CHECKSUM_BYTES:]
         if xxh3_64_digest(key + data) == stored[:CHECKSUM_BYTES]:
             return data
-    raise Damaged("a checksum does not match")
+    raise CorruptionError("a checksum does not match")
 
 
-class Head(NamedTuple):
-    """The metadata of an entry: everything but its value.
+class EntryHeader(NamedTuple):
+    """The metadata of an entry: everything but its value. It is stored in the column ``head``.
 
     Attributes:
-        position: The row's id, which grows with the bytes ever written.
-        expires: The store's time (`State.time_at`) of the expiry; infinite for never.
-        size_bytes: The size of the value. A stored body that is shorter is compressed.
-        file_bytes: The disk space of a large value's files.
-        has_attachment: A second entry, such as a catalog record, was stored with this entry.
-        front: The start of the value that holds its tags and its manifest; see `head_of`.
+        position: The id of the row, which grows with the number of bytes ever written.
+        expires_at: The time of expiry, on the cache's clock (`CacheState.time`). It is infinite if
+            the entry never expires.
+        size_bytes: The size of the value. If the stored body is shorter, it is compressed.
+        file_bytes: The disk space that the files of a large value take.
+        has_attachment: Whether a second entry, such as a catalog record, was stored with this one.
+        value_prefix: The start of the value, which holds its tags and its manifest; see `head_of`.
     """
 
     position: int
     version: int
-    expires: float
+    expires_at: float
     flags: int
     size_bytes: int
     body_checksum: int
     file_bytes: int
     has_attachment: bool
-    front: bytes
+    value_prefix: bytes
     key: bytes
 
     def pack(self) -> bytes:
-        return with_checksum(_HEAD.pack(*self[:-2]) + self.front, self.key)
+        """Serialize the header. The key has its own column, so only the checksum covers it."""
+        *fixed_size_fields, value_prefix, key = self
+        return add_checksum(_HEADER_FORMAT.pack(*fixed_size_fields) + value_prefix, key)
 
 
-def read_head(key: Any, stored: Any) -> Head:
-    """Verify the checksum of an entry's stored metadata and parse it, or raise `Damaged`."""
-    return _new(Head, (*_HEAD.unpack_from(checked(stored, key)), stored[_FRONT_AT:], key))
+def parse_header(key: Any, stored: Any) -> EntryHeader:
+    """Parse the result of `EntryHeader.pack`. Raise `CorruptionError` if its checksum is wrong."""
+    # Hot path: this takes half as long as the constructor of a named tuple.
+    fields = _HEADER_FORMAT.unpack_from(verify_and_strip_checksum(stored, key))
+    return _new_tuple(EntryHeader, (*fields, stored[_VALUE_PREFIX_OFFSET:], key))
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class State:
+class CacheState:
     """The global counters and clocks of a local cache: one row, which each transaction rewrites.
 
+    The fields are stored in this order.
+
     Attributes:
-        id: Random, and new for each database.
+        id: A random identifier, which is new for each database.
         limit_bytes: The ``size`` of the cache.
-        boot, uptime, unix_time: The machine's boot and clocks at the last commit.
-        time: The store's own time then, in seconds. It never goes back.
-        commit: The number of the last commit.
-        last_removal: The last commit that has removed a value, which a power cut must not undo.
-        version: The highest version that was given to an entry.
-        position: The bytes of all entries that were ever stored.
-        file_bytes: The disk space of the files of the present entries.
-        tokens: How many tags have got a token.
-        settled: Entries up to this position are no longer protected as recently written.
-        tidied: The position at which the size was last checked.
-        tidied_at: The time of that check.
-        sweep_at: When to look again for files that have no entry.
-        clock, newest: The base of new eviction priorities, which rises with evictions, and the
-        priority of the value that was written last.
+        boot: A hash that identifies the machine's boot at the last commit.
+        uptime: The machine's monotonic clock at the last commit.
+        unix_time: The machine's wall clock at the last commit.
+        time: The cache's own clock at the last commit, in seconds. It never goes back.
+        commit_number: The number of the last commit.
+        last_removal_commit: The last commit that removed a value. A power cut must not undo it.
+        last_version: The highest version that was given to an entry.
+        written_bytes: The total size of all entries that were ever stored.
+        file_bytes: The disk space that the files of the present entries take.
+        tag_token_count: How many tag tokens were ever stored. A token is the internal entry that
+            keeps the values with its tag valid.
+        last_old_position: Entries after this position count as new, and are evicted last.
+        written_bytes_at_size_check: ``written_bytes`` when the cache's size was last checked.
+        size_checked_at: The time of that check.
+        next_sweep_at: When to look again for files that belong to no entry.
+        base_priority: The base of new eviction priorities. It rises with each eviction, like the
+            clock of the GreedyDual algorithm.
+        newest_priority: The eviction priority of the value that was written last.
     """
 
     id: bytes
@@ -119,38 +131,47 @@ class State:
     uptime: float
     unix_time: float
     time: float = 0.0
-    commit: int = 0
-    last_removal: int = 0
-    version: int = 0
-    position: int = 0
+    commit_number: int = 0
+    last_removal_commit: int = 0
+    last_version: int = 0
+    written_bytes: int = 0
     file_bytes: int = 0
-    tokens: int = 0
-    settled: int = 0
-    tidied: int = 0
-    tidied_at: float = 0.0
-    sweep_at: float = 0.0
-    clock: float = 0.0
-    newest: float = 0.0
+    tag_token_count: int = 0
+    last_old_position: int = 0
+    written_bytes_at_size_check: int = 0
+    size_checked_at: float = 0.0
+    next_sweep_at: float = 0.0
+    base_priority: float = 0.0
+    newest_priority: float = 0.0
 
-    def time_at(self, boot: int, uptime: float, unix_time: float) -> float:
-        """Return the store's time for these readings of the machine's clocks.
+    def advance_clock(self, boot: int, uptime: float, unix_time: float) -> None:
+        """Advance the cache's own clock, given new readings of the machine's clocks.
 
-        The wall clock counts only if the machine may have restarted, and only forwards. So setting
-        it back revives no value, and prolongs no lock.
+        The wall clock is used only if the machine may have restarted, which resets its uptime. Time
+        never goes back, so setting the wall clock back revives no value and prolongs no lock.
         """
-        passed_s = max(uptime - self.uptime, 0.0)
-        by_wall_s = max(unix_time - self.unix_time, 0.0)
-        if boot != self.boot or (boot == UNKNOWN_BOOT and by_wall_s > passed_s + CLOCK_JITTER_S):
-            passed_s = by_wall_s
-        return self.time + passed_s
+        uptime_elapsed_s = max(uptime - self.uptime, 0.0)
+        wall_elapsed_s = max(unix_time - self.unix_time, 0.0)
+
+        # Without a boot id, the only sign of a restart is that the wall clock has run ahead.
+        may_have_restarted = boot != self.boot or (
+            boot == UNKNOWN_BOOT and wall_elapsed_s > uptime_elapsed_s + CLOCK_JITTER_S
+        )
+        self.time += wall_elapsed_s if may_have_restarted else uptime_elapsed_s
+
+        self.boot = boot
+        self.uptime = uptime
+        self.unix_time = unix_time
 
     def pack(self) -> bytes:
-        return with_checksum(_STATE.pack(*_fields_of(self)))
+        """Serialize the state, with a checksum."""
+        return add_checksum(_STATE_FORMAT.pack(*_get_state_fields(self)))
 
 
-_fields_of = attrgetter(*State.__annotations__)
+_get_state_fields = attrgetter(*CacheState.__annotations__)  # much faster than `astuple`
 
 
-def read_state(stored: Any) -> State:
-    """Verify the checksum of the cache's stored counters and parse them, or raise `Damaged`."""
-    return State(*_STATE.unpack(checked(stored)))
+def parse_state(stored: Any) -> CacheState:
+    """Parse the result of `CacheState.pack`. Raise `CorruptionError` if its checksum is wrong."""
+    fields = _STATE_FORMAT.unpack(verify_and_strip_checksum(stored))
+    return CacheState(*fields)

@@ -1,9 +1,9 @@
-"""Large values on their way to and from their files, which the caller's own thread writes and maps.
+"""Writes large values to the files of a local cache, and reads or memory-maps them.
 
-    write the files --> store the manifest, as any entry --> evict
+    write the files --> store the manifest that lists them, like any other entry --> evict
 
-Nothing is evicted before that unless the disk is full, since the value may shrink or be abandoned.
-A value that is written at once is one part, so that it can be mapped.
+Nothing is evicted earlier unless the disk is full, because the value may compress well or be
+abandoned. A value that is written all at once becomes a single file, so that it can be mapped.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError, ValueTooLarge
 from tiercluster.operations.buffers import fill_new_buffer
 from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
-from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
+from tiercluster.operations.parts import ID_BYTES, PIECE_BYTES, Manifest, Part, pieces
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
@@ -27,190 +27,276 @@ from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
 
 from . import entries, eviction, value_files
 from .database import Database
-from .directory import Folders, Marker
-from .engine import DiskFull, Engine, raise_if_interruption
+from .directory import CacheFolders
+from .engine import DiskFull, Engine, reraise_if_from_signal_handler
+from .handlers import run_with_database, run_with_engine
+from .markers import Marker
 from .value_files import PartReader
-from .verbs import on_database, on_engine
 
-MAX_SHARE: Final = 0.8  # the largest share of the cache that one value may take
+MAX_VALUE_SHARE: Final = 0.8  # the largest share of the cache that one value may take
 MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
 
-NO_SPACE = "the disk has too little space for the value"
-NOT_WORTH = "the cache is full of values that would take much longer to compute again"
-GONE = "the value was overwritten, deleted or lost while it was being read"
+NO_SPACE_MESSAGE = "the disk has too little space for the value"
+NOT_WORTH_MESSAGE = "the cache is full of values that would take much longer to compute again"
+GONE_MESSAGE = "the value was overwritten, deleted or lost while it was being read"
+
+
+class _Destination(NamedTuple):
+    """What an upload needs in order to write a file outside the engine's lock."""
+
+    engine: Engine
+    folders: CacheFolders
+    timeout_s: float
+
+
+class _FilesInProgress(NamedTuple):
+    """Where an upload's files are, and the marker that keeps them from being deleted as orphans."""
+
+    folders: CacheFolders
+    marker: Marker
 
 
 class FileUpload:
     """Writes a large value to files in a local cache. It implements `Upload`.
 
-    With ``is_mapped``, readers will build arrays on the mapped file, so it is not compressed.
+    With ``will_be_mapped``, readers will build arrays on the mapped file, so it is not compressed.
     """
 
-    def __init__(self, key: bytes, metadata: Metadata, *, is_mapped: bool = False) -> None:
+    def __init__(self, key: bytes, metadata: Metadata, *, will_be_mapped: bool = False) -> None:
         self._key = key
         self._metadata = metadata
-        self._is_mapped = is_mapped
-        self._manifest = Manifest(0, 0, 0, os.urandom(ID_BYTES))
-        self._begun: tuple[Folders, Marker] | None = None
+        self._will_be_mapped = will_be_mapped
+        self._manifest = Manifest(flags=0, size_bytes=0, part_bytes=0, id=os.urandom(ID_BYTES))
+        self._in_progress: _FilesInProgress | None = None
 
     def expect(self, size_bytes: int) -> Procedure[None]:
-        yield from on_database(partial(self._admit, size_bytes))
+        """Raise if the cache would not accept a value of this size."""
+        yield from run_with_database(lambda database: self._check_admission(database, size_bytes))
 
     def send(self, buffers: Sequence[Piece]) -> Procedure[None]:
-        if not (size_bytes := sum(map(len, buffers))):
+        """Append bytes to the value, as one more file. After an error, all files are deleted."""
+        size_bytes = sum(len(buffer) for buffer in buffers)
+        if size_bytes == 0:
             return
-        before = self._manifest
-        self._manifest = manifest = before._replace(
-            size_bytes=before.size_bytes + size_bytes,
-            part_bytes=before.part_bytes or bytes_of(len(pieces(0, size_bytes))),
-        )
-        part = manifest.part(self._key, manifest.numbers[-1])
+
+        part = self._add_part_to_manifest(size_bytes)
         try:
-            engine, wait_s, folders = yield from on_engine(self._prepare)
-            write = partial(self._write, engine, folders, part, buffers)
-            yield FileWork(partial(engine.with_room, write, size_bytes, wait_s))
+            destination = yield from run_with_engine(self._prepare_write)
+            write_part = partial(self._write_part, destination, part, buffers)
+            yield FileWork(
+                lambda: destination.engine.retry_if_disk_full(
+                    write_part, destination.timeout_s, needed_bytes=size_bytes
+                )
+            )
         except BaseException as error:
-            self._end(is_stored=False)
+            self._clean_up(keep_files=False)
             if isinstance(error, DiskFull):
-                raise NotKept(NO_SPACE) from error
+                raise NotKept(NO_SPACE_MESSAGE) from error
             raise
 
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
+        """Store the entry that points to the written files, by calling ``commit``.
+
+        Returns:
+            The entry's version, or 0 if the write's condition did not hold.
+        """
         manifest = self._manifest._replace(flags=flags)
-        # After an error, keep the files: the entry may exist, and a sweep removes orphans.
-        version = None
+
+        # After an error, the entry may or may not exist, so the files are kept. If they turn out to
+        # be orphans, a later sweep deletes them.
+        was_rejected = False
         try:
             version = yield from commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
+            was_rejected = version == 0
         finally:
-            self._end(is_stored=version != 0)
+            self._clean_up(keep_files=not was_rejected)
         return version
 
     def abandon(self) -> Procedure[None]:
-        yield FileWork(partial(self._end, is_stored=False))
+        """Delete the files that were written so far."""
+        yield FileWork(lambda: self._clean_up(keep_files=False))
 
-    def _admit(self, size_bytes: int, database: Database) -> Folders:
-        """Check that the cache accepts a value of this size, and return the folders to write to.
+    def _add_part_to_manifest(self, size_bytes: int) -> Part:
+        """Extend the value's manifest by a part of this size, and return that part."""
+        part_bytes = self._manifest.part_bytes
+        if part_bytes == 0:
+            # The first part, rounded up to whole pieces, sets the size of all parts but the last.
+            piece_count = len(pieces(0, size_bytes))
+            part_bytes = piece_count * PIECE_BYTES
 
-        Raise ValueTooLarge if the cache's size limit is too low. Raise `NotKept` if the disk lacks
-        space, or if an optional value would evict others that took far longer to compute.
+        total_bytes = self._manifest.size_bytes + size_bytes
+        self._manifest = self._manifest._replace(size_bytes=total_bytes, part_bytes=part_bytes)
+
+        last_number = self._manifest.numbers[-1]
+        return self._manifest.part(self._key, last_number)
+
+    def _prepare_write(self, engine: Engine, timeout_s: float) -> _Destination:
+        """Check that the cache still accepts the growing value, and return where to write it."""
+
+        def check_and_get_folders(database: Database) -> CacheFolders:
+            self._check_admission(database, self._manifest.size_bytes)
+            return database.folders
+
+        engine.sweep_orphaned_files_if_due(timeout_s)
+        folders = engine.run(check_and_get_folders, timeout_s)
+        return _Destination(engine, folders, timeout_s)
+
+    def _check_admission(self, database: Database, size_bytes: int) -> None:
+        """Raise unless the cache accepts a value of this size.
+
+        Raises:
+            ValueTooLarge: The cache's size limit is too low.
+            NotKept: The disk lacks space, or the value is optional and would evict other values
+                that took far longer to compute.
         """
-        room_bytes = eviction.capacity(database, self._written_bytes)
-        limit_bytes = database.folders.limit_to_memory(database.state.limit_bytes)
-        if size_bytes > MAX_SHARE * limit_bytes:
-            if limit_bytes < database.state.limit_bytes:
-                remedy = "raise the memory limit, or move the cache from its tmpfs to a disk"
-            else:
-                remedy = "pass local() a larger size"
-            raise ValueTooLarge(
-                f"the value is {short_size(size_bytes)} or more, but this cache can store at most "
-                f"{short_size(MAX_SHARE * limit_bytes)} per value: {remedy}"
-            )
-        if size_bytes > room_bytes:
-            raise NotKept(NO_SPACE)
-        old = entries.heads(database, (self._key,)).get(self._key)
-        added_bytes = max(size_bytes - (old.file_bytes if old else 0), 0)
-        is_worth_it = partial(eviction.is_worth_it, database, added_bytes, self._metadata.cost_s)
-        if self._metadata.is_optional and not is_worth_it(room_bytes):
-            raise NotKept(NOT_WORTH)
-        return database.folders
+        capacity_bytes = eviction.compute_capacity(database, uploaded_bytes=self._uploaded_bytes)
+        _check_size_limit(database, size_bytes)
+        if size_bytes > capacity_bytes:
+            raise NotKept(NO_SPACE_MESSAGE)
+
+        # Replacing an old value under the same key frees that value's space.
+        old_header = entries.read_headers(database, [self._key]).get(self._key)
+        freed_bytes = 0 if old_header is None else old_header.file_bytes
+        added_bytes = max(size_bytes - freed_bytes, 0)
+
+        if self._metadata.is_optional and not eviction.is_worth_storing(
+            database,
+            size_bytes=added_bytes,
+            cost_s=self._metadata.cost_s,
+            capacity_bytes=capacity_bytes,
+        ):
+            raise NotKept(NOT_WORTH_MESSAGE)
 
     @property
-    def _written_bytes(self) -> int:
-        """The bytes of the value that are already in files, without the latest part."""
-        return self._manifest.numbers[-1] * self._manifest.part_bytes if self._begun else 0
+    def _uploaded_bytes(self) -> int:
+        """The bytes of the value that are already in files, not counting the latest part."""
+        if self._in_progress is None:
+            return 0
+        earlier_part_count = len(self._manifest.numbers) - 1
+        return earlier_part_count * self._manifest.part_bytes
 
-    def _prepare(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
-        engine.sweep_if_due(wait_s)
-        return engine, wait_s, engine.read(partial(self._admit, self._manifest.size_bytes), wait_s)
-
-    def _write(
-        self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Piece]
-    ) -> None:
+    def _write_part(self, destination: _Destination, part: Part, buffers: Sequence[Piece]) -> None:
+        """Write the file of one part. After an error, delete it, so that a retry starts afresh."""
+        folders = destination.folders
         try:
-            folders.check_space(part.size_bytes)
-            if self._begun is None:
-                self._begun = folders, Marker(value_files.marker_path(folders, part.id))
-            value_files.write_part(folders, part, buffers, is_mapped=self._is_mapped)
+            folders.require_free_space(part.size_bytes)
+            if self._in_progress is None:
+                # The files have no entry yet. The marker keeps them from being deleted as orphans.
+                marker = Marker(value_files.marker_path(folders, part.id))
+                self._in_progress = _FilesInProgress(folders, marker)
+            value_files.write_part(folders, part, buffers, will_be_mapped=self._will_be_mapped)
         except OSError as error:
             with suppress(OSError):
                 (folders.files / part.name).unlink()
-            raise engine.public_error(error) from error
+            raise destination.engine.to_public_error(error) from error
 
-    def _end(self, *, is_stored: bool) -> None:
-        if self._begun is not None:
-            folders, marker = self._begun
-            self._begun = None
-            if not is_stored:
-                value_files.remove(folders, self._manifest)
-            marker.remove()
+    def _clean_up(self, *, keep_files: bool) -> None:
+        """End the upload: remove its marker file and, unless ``keep_files``, the value's files."""
+        in_progress = self._in_progress
+        if in_progress is None:
+            return
+
+        self._in_progress = None
+        if not keep_files:
+            value_files.remove(in_progress.folders, self._manifest)
+        in_progress.marker.remove()
+
+
+def _check_size_limit(database: Database, size_bytes: int) -> None:
+    """Raise ValueTooLarge if a value would take too large a share of the cache."""
+    configured_limit = database.state.limit_bytes
+    effective_limit = database.folders.cap_to_memory_limit(configured_limit)
+    max_value_bytes = MAX_VALUE_SHARE * effective_limit
+    if size_bytes <= max_value_bytes:
+        return
+
+    if effective_limit < configured_limit:
+        remedy = "raise the memory limit, or move the cache from its tmpfs to a disk"
+    else:
+        remedy = "pass local() a larger size"
+    raise ValueTooLarge(
+        f"the value is {short_size(size_bytes)} or more, but this cache can store at most "
+        f"{short_size(max_value_bytes)} per value: {remedy}"
+    )
 
 
 class FileDownload(Download):
-    """Reads a large value from its files. Opened parts stay readable if the value is removed."""
+    """Reads a large value from its files. Opened files stay readable if the value is removed."""
 
     def __init__(self, key: bytes, manifest: Manifest) -> None:
         self.manifest = manifest
         self._key = key
-        self._readers: dict[int, PartReader] = {}
-        self._number = 0  # of the part that was read last
+        self._readers: dict[int, PartReader] = {}  # by part number, in the order of their opening
+        self._current_part_number = 0
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """Return the whole value, mapping its file if possible.
-
-        A file of up to 1 MiB is copied instead. That is as quick, and Linux allows a process only
-        65,530 mappings.
-        """
+        """Return the whole value in one buffer, memory-mapping its file if possible."""
         size_bytes = self.manifest.size_bytes
-        reader = yield from self._reader(0)
-        is_one_large_part = bytes_of(1) < size_bytes <= self.manifest.part_bytes
-        if is_writable and is_one_large_part and not reader.is_compressed:
-            return (yield from self._verified(FileWork(partial(reader.plain.map, is_writable))))
-        return (
-            yield from fill_new_buffer(size_bytes, partial(self.read, 0), is_writable=is_writable)
-        )
+        reader = yield from self._get_reader(0)
+
+        # Copying a small file is as fast, and Linux allows a process only 65,530 mappings.
+        is_worth_mapping = is_writable and size_bytes > PIECE_BYTES
+        is_single_file = size_bytes <= self.manifest.part_bytes
+        if is_worth_mapping and is_single_file and not reader.is_compressed:
+            map_file = partial(reader.part_file.map, is_writable)
+            return (yield from self._run_file_read(FileWork(map_file)))
+
+        read_from_start = partial(self.read, 0)
+        return (yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable))
 
     def keep(self) -> Procedure[None]:
-        with suppress(TierclusterError):  # `read` raises the error again
-            for number in self.manifest.numbers[self._number :][:MAX_OPEN_PARTS]:
-                yield from self._reader(number)
+        """Open the next files now, so that they stay readable even if the value is overwritten."""
+        remaining_numbers = self.manifest.numbers[self._current_part_number :]
+        with suppress(TierclusterError):  # `read` will raise the error again.
+            for part_number in remaining_numbers[:MAX_OPEN_PARTS]:
+                yield from self._get_reader(part_number)
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
-        for at in pieces(0, len(into)):
-            self._number, start = divmod(offset + at, self.manifest.part_bytes)
-            reader = yield from self._reader(self._number)
-            read = partial(_read_piece, reader, start, into, at)
-            yield from self._verified(FileWork(read))
+        """Fill a buffer with the value's bytes from ``offset`` on, one piece of 1 MiB at a time."""
+        for buffer_offset in pieces(0, len(into)):
+            part_number, part_offset = divmod(offset + buffer_offset, self.manifest.part_bytes)
+            self._current_part_number = part_number
+            reader = yield from self._get_reader(part_number)
 
-    def _reader(self, number: int) -> Procedure[PartReader]:
-        if number not in self._readers:
+            read_piece = partial(_read_piece, reader, part_offset, into, buffer_offset)
+            yield from self._run_file_read(FileWork(read_piece))
+
+    def _get_reader(self, part_number: int) -> Procedure[PartReader]:
+        """Return the reader of one part, opening its file if it is not open yet."""
+        if part_number not in self._readers:
             if len(self._readers) >= MAX_OPEN_PARTS:
-                del self._readers[next(iter(self._readers))]
-            self._readers[number] = yield from on_database(partial(self._open, number))
-        return self._readers[number]
+                oldest_number = next(iter(self._readers))
+                del self._readers[oldest_number]  # Dropping a reader closes its file.
 
-    def _open(self, number: int, database: Database) -> PartReader:
+            open_part = partial(self._open_part, part_number)
+            self._readers[part_number] = yield from run_with_database(open_part)
+        return self._readers[part_number]
+
+    def _open_part(self, part_number: int, database: Database) -> PartReader:
+        part = self.manifest.part(self._key, part_number)
         try:
-            return PartReader(database.folders, self.manifest.part(self._key, number))
+            return PartReader(database.folders, part)
         except (FileNotFoundError, DamagedFile):
-            raise PartGone(GONE) from None
+            raise PartGone(GONE_MESSAGE) from None
 
-    def _verified(self, work: FileWork) -> Procedure[Buffer]:
-        """Run a read of the files, and raise `PartGone` if it fails.
-
-        Damaged files are removed, so that the key is absent for all other calls, too.
-        """
+    def _run_file_read(self, read: FileWork) -> Procedure[Buffer]:
+        """Run a read of the value's files. If it fails, raise `PartGone`, which means a miss."""
         try:
-            content: Buffer = yield work
+            content: Buffer = yield read
         except DamagedFile:
-            entries.warn_of_miss("its file is damaged, as after a power cut")
-            yield from on_database(lambda db: value_files.remove(db.folders, self.manifest))
-            raise PartGone(GONE) from None
+            entries.warn_of_unreadable_value("its file is damaged, as after a power cut")
+            # Delete the files, so that the key is absent for all other calls, too.
+            yield from run_with_database(
+                lambda database: value_files.remove(database.folders, self.manifest)
+            )
+            raise PartGone(GONE_MESSAGE) from None
         except OSError as error:
-            raise_if_interruption(error)
-            entries.warn_of_miss(f"its file cannot be read: {error.strerror}")
-            raise PartGone(GONE) from None
+            reraise_if_from_signal_handler(error)
+            entries.warn_of_unreadable_value(f"its file cannot be read: {error.strerror}")
+            raise PartGone(GONE_MESSAGE) from None
         return content
 
 
-def _read_piece(reader: PartReader, start: int, into: memoryview, at: int) -> None:
-    reader.read(start, into[at : at + bytes_of(1)])
+def _read_piece(reader: PartReader, part_offset: int, into: memoryview, buffer_offset: int) -> None:
+    """Read one piece of a part into its place in a larger buffer."""
+    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + PIECE_BYTES])

@@ -85,7 +85,7 @@ LAST_CALLS = {
     "cache.clear()": None,
     "cache.delete('key'); cache.set('key', 'costly', cost=0.1)": "costly",
     "cache.delete('key'); cache.set('key', 'x' * 2**21, cost=1)": "x" * 2**21,
-    "engine_of(Path(place)).evict(0, 9); cache.set('key', 'new')": "new",
+    "get_engine(Path(place)).evict(0, timeout_s=9); cache.set('key', 'new')": "new",
 }
 
 

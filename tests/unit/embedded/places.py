@@ -10,7 +10,7 @@ from tiercluster.operations.local_directory import LocalDirectory
 
 PRELUDE = """import os, sys, tiercluster
 from pathlib import Path
-from tiercluster.embedded.engine import engine_of
+from tiercluster.embedded.engine import get_engine
 place = sys.argv[1]
 cache = tiercluster.local(place, on_error="raise")
 """

@@ -12,8 +12,8 @@ import pytest
 
 import tiercluster
 from tests.harness.cluster import wait_until
-from tiercluster.embedded import directory, engine
-from tiercluster.embedded.directory import MARKER_EXPIRY_S, User
+from tiercluster.embedded import directory, engine, markers
+from tiercluster.embedded.markers import MARKER_EXPIRY_S, ProcessIdentity
 from tiercluster.errors import Unavailable
 from tiercluster.operations.local_directory import SPARE_PARENT, LocalDirectory, default_parent
 from tiercluster.platforms.cgroups import MemoryLimit
@@ -29,15 +29,16 @@ def give_group_access(place: Path) -> None:
 
 
 def add_marker_of_another_host(place: Path, age_s: float) -> None:
-    other = User.here(place)._replace(host="far", machine="b", boot="b", mount="b", view="b")
-    marker = LocalDirectory(place).path / "users" / ".".join(other)
+    this_process = ProcessIdentity.for_this_process(place)
+    other = this_process._replace(host="far", machine="b", boot="b", mount="b", folder="b")
+    marker = LocalDirectory(place).path / "users" / other.file_name
     marker.touch()
     os.utime(marker, (time.time() - age_s,) * 2)
 
 
 @pytest.fixture
 def shared_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory, "is_own_disk", lambda _: False)
+    monkeypatch.setattr(markers, "is_own_disk", lambda _: False)
 
 
 def test_the_cache_is_made_private_again_after_its_group_gained_access(place: Path) -> None:
@@ -84,7 +85,7 @@ def test_the_marker_of_a_stopped_container_expires(place: Path) -> None:
 
 @pytest.mark.usefixtures("shared_disk")
 def test_an_idle_program_renews_its_marker(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory, "MARKER_RENEWAL_S", 0.005)
+    monkeypatch.setattr(markers, "MARKER_RENEWAL_S", 0.005)
     with tiercluster.local(place, on_error="raise"):
         [marker] = (LocalDirectory(place).path / "users").iterdir()
         os.utime(marker, (0, 0))

@@ -15,7 +15,7 @@ import tiercluster
 from tiercluster import Client
 from tiercluster.embedded import entries
 from tiercluster.embedded.database import PAGE_BYTES
-from tiercluster.embedded.entries import warn_of_miss
+from tiercluster.embedded.entries import warn_of_unreadable_value
 from tiercluster.errors import Unavailable
 
 from .places import store_of
@@ -125,7 +125,7 @@ def flip_a_bit(place: Path, within: bytes) -> None:
 def test_a_damaged_value_is_one_miss(
     place: Path, padding: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_of_miss.cache_clear()
+    warn_of_unreadable_value.cache_clear()
     value = Random(1).randbytes(20)
     with tiercluster.local(place) as cache:
         cache.set_many({"key": "old", "other": 1})

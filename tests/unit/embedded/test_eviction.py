@@ -12,8 +12,8 @@ import pytest
 import tiercluster
 from tests.harness.locks import take_lock
 from tiercluster import Client
-from tiercluster.embedded import directory, entries, eviction, transfers, value_files, verbs
-from tiercluster.embedded.engine import engine_of
+from tiercluster.embedded import entries, eviction, handlers, markers, transfers, value_files
+from tiercluster.embedded.engine import get_engine
 from tiercluster.errors import ValueTooLarge
 
 from .places import size_of, store_of
@@ -29,7 +29,8 @@ def flood(cache: Client, size: int = 300_000, times: float = 1.5) -> None:
 
 
 def commits(place: Path) -> int:
-    return engine_of(place).read(lambda database: database.read_state().commit, 1)
+    state = get_engine(place).run(lambda database: database.read_state(), timeout_s=1)
+    return state.commit_number
 
 
 @pytest.mark.slow_after_first
@@ -135,8 +136,8 @@ def test_text_is_compressed(cache: Client, place: Path, size: int) -> None:
 def test_a_batch_is_one_transaction_and_a_clear_takes_steps_and_frees_the_space(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(eviction, "STEP_ENTRIES", 100)
-    monkeypatch.setattr(verbs, "MAX_CHANGED_KEYS", 500)
+    monkeypatch.setattr(eviction, "MAX_BATCH_ENTRIES", 100)
+    monkeypatch.setattr(handlers, "MAX_KEYS_PER_TRANSACTION", 500)
     with tiercluster.local(place) as cache:
         cache.set_many({f"{number}": os.urandom(1000) for number in range(1000)})
         assert commits(place) == 2 + 2  # with one sweep, and one check of the size
@@ -151,8 +152,11 @@ def test_files_without_an_entry_are_swept_unless_they_are_being_written(
     with tiercluster.local(place) as cache, cache.open("stream", "wb") as stream:
         cache.set("stored", bytes(2**21))
         stream.write(bytes(17 * 2**20))
-        (orphan := store_of(place) / "files" / f"{'a' * 32}-0.part").touch()
-        engine_of(place).sweep(1)
+        orphan = store_of(place) / "files" / f"{'a' * 32}-0.part"
+        orphan.touch()
+
+        get_engine(place).sweep_orphaned_files(timeout_s=1)
+
         assert not orphan.exists()
         stream.close()
         monkeypatch.setattr(transfers, "MAX_OPEN_PARTS", 1)
@@ -162,30 +166,36 @@ def test_files_without_an_entry_are_swept_unless_they_are_being_written(
 def test_a_sweep_spares_a_marker_that_is_made_again_meanwhile(
     cache: Client, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def unmarked_and_marked_again(*arguments: Any) -> object:
-        found = unmarked(*arguments)
-        markers.append(directory.Marker(path))
-        return found
+    # A writer has created its marker but has not locked it yet, so the sweep will remove it.
+    path = store_of(place) / "files" / f"{'a' * 32}-writing"
+    path.touch()
+    held_markers: list[markers.Marker] = []
+    find_possible_orphans = value_files.find_possible_orphans
 
-    (path := store_of(place) / "files" / f"{'a' * 32}-writing").touch()  # not locked yet
-    markers: list[directory.Marker] = []
-    unmarked = value_files.unmarked
-    monkeypatch.setattr(value_files, "unmarked", unmarked_and_marked_again)
-    engine_of(place).sweep(1)
-    assert directory.is_marked(path)
-    monkeypatch.setattr(directory, "MARKER_TRIES", 1)
+    def find_orphans_then_recreate_marker(*arguments: Any) -> object:
+        orphans = find_possible_orphans(*arguments)
+        held_markers.append(markers.Marker(path))
+        return orphans
+
+    monkeypatch.setattr(value_files, "find_possible_orphans", find_orphans_then_recreate_marker)
+    get_engine(place).sweep_orphaned_files(timeout_s=1)
+
+    assert markers.is_marker_held(path)
+    monkeypatch.setattr(markers, "MAX_LOCK_ATTEMPTS", 1)
     with pytest.raises(BlockingIOError):
-        directory.Marker(path)
+        markers.Marker(path)
 
 
 def test_reads_alone_report_their_hits(
     cache: Client, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entries, "MAX_UNREPORTED", 3)
-    monkeypatch.setattr(entries, "REPORT_S", 3600)
+    monkeypatch.setattr(entries, "MAX_PENDING_HITS", 3)
+    monkeypatch.setattr(entries, "HIT_FLUSH_DELAY_S", 3600)
     cache.set_many(dict.fromkeys("abc", 1))
     before = commits(place)
+
     cache.get_many("ab")
     assert commits(place) == before
-    cache.get("c")
+
+    cache.get("c")  # The third entry with a hit reaches the limit.
     assert commits(place) == before + 1

@@ -18,9 +18,9 @@ import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.embedded import database, directory, engine
-from tiercluster.embedded.directory import User
-from tiercluster.embedded.rows import UNKNOWN_BOOT, State
+from tiercluster.embedded import database, engine, markers
+from tiercluster.embedded.markers import ProcessIdentity
+from tiercluster.embedded.rows import UNKNOWN_BOOT, CacheState
 from tiercluster.errors import NeedsCluster, Unavailable
 
 from .places import elsewhere, store_of
@@ -38,7 +38,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """One element for each second that the store has waited, which takes no time."""
     seconds: list[int] = []
     monkeypatch.setattr(engine, "awake_time", seconds.__len__)
-    monkeypatch.setattr("tiercluster.embedded.engine._Wait.pause", lambda _: seconds.append(1))
+    monkeypatch.setattr("tiercluster.embedded.engine._LockWait.sleep", lambda _: seconds.append(1))
     return seconds
 
 
@@ -84,7 +84,7 @@ def test_a_program_that_copies_its_folder_sees_the_changes_of_others(
 def test_the_copy_of_an_open_cache_can_be_used_on_any_file_system(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory, "is_own_disk", lambda _: False)
+    monkeypatch.setattr(markers, "is_own_disk", lambda _: False)
     with tiercluster.local(place) as cache:
         cache.set("key", 1)
         with tiercluster.local(shutil.copytree(place, place.with_name("copy"))) as copy:
@@ -98,7 +98,8 @@ def test_a_removed_folder_is_an_empty_cache_of_the_same_size(cache: Client, plac
     assert cache.get("key") is None
     assert cache.set("key", "new")
     assert not cache.cas("key", "older", version)
-    assert engine.engine_of(place).read(lambda db: db.state.limit_bytes, 1) == 8 * 2**20
+    state = engine.get_engine(place).run(lambda opened: opened.state, timeout_s=1)
+    assert state.limit_bytes == 8 * 2**20
 
 
 def test_a_stopped_reader_does_not_let_the_log_grow_without_end(
@@ -125,7 +126,7 @@ def test_a_dropped_client_closes_the_store_while_no_other_thread_can_use_it(
     close = database.Database.close
 
     def can_enter() -> bool:
-        mutex = engine.engine_of(place)._mutex  # noqa: SLF001 - a real call would wait for it
+        mutex = engine.get_engine(place)._mutex  # noqa: SLF001 - a real call would wait for it
         if is_free := mutex.acquire(blocking=False):
             mutex.release()
         return is_free
@@ -150,7 +151,7 @@ def test_the_timeout_of_a_signal_handler_is_no_failure_of_the_disk(place: Path) 
         raise TimeoutError("the program's own")
 
     with tiercluster.local(place), pytest.raises(TimeoutError, match="own"):
-        engine.engine_of(place).read(interrupted, 1)
+        engine.get_engine(place).run(interrupted, timeout_s=1)
 
 
 def test_what_needs_a_node_is_refused(cache: Client) -> None:
@@ -179,7 +180,7 @@ def test_a_file_that_a_cleaner_removes_hides_no_change(
 
 def test_a_call_within_a_call_is_refused(cache: Client, place: Path) -> None:
     with pytest.raises(Unavailable, match="signal handler"):
-        engine.engine_of(place).write(lambda _: cache.set("key", 1), 1)
+        engine.get_engine(place).write(lambda _: cache.set("key", 1), timeout_s=1)
     assert cache.set("key", 2)
 
 
@@ -201,11 +202,14 @@ def test_the_user_on_another_host_keeps_this_one_out(
     other: dict[str, str],
     is_refused: bool,
 ) -> None:
-    monkeypatch.setattr(directory, "is_own_disk", lambda _: is_own_disk)
+    monkeypatch.setattr(markers, "is_own_disk", lambda _: is_own_disk)
     tiercluster.local(place, on_error="raise").close()
     users = store_of(place).with_name("users")
-    marker = users / ".".join(User.here(place)._replace(host="far", mount="b", view="b", **other))
+    this_process = ProcessIdentity.for_this_process(place)
+    other_process = this_process._replace(host="far", mount="b", folder="b", **other)
+    marker = users / other_process.file_name
     marker.touch()
+
     with pytest.raises(Unavailable, match="on the host far") if is_refused else nullcontext():
         tiercluster.local(place, on_error="raise").close()
     assert list(users.iterdir()) == ([marker] if is_refused else [])
@@ -227,8 +231,12 @@ def test_the_user_on_another_host_keeps_this_one_out(
 def test_time_never_goes_back(
     boots: tuple[int, int], uptime: float, unix_time: float, passed_s: float
 ) -> None:
-    state = State(b"", 0, boots[0], uptime=100, unix_time=1000, time=50)
-    assert state.time_at(boots[1], uptime, unix_time) == 50 + passed_s
+    old_boot, new_boot = boots
+    state = CacheState(id=b"", limit_bytes=0, boot=old_boot, uptime=100, unix_time=1000, time=50)
+
+    state.advance_clock(new_boot, uptime, unix_time)
+
+    assert state.time == 50 + passed_s
 
 
 def test_an_expired_value_stays_so_after_a_restart_with_the_clock_set_back(
