@@ -42,7 +42,7 @@ WALL_CLOCK = {
     "client/archives/container.py",
     "client/archives/exports.py",
     "embedded/database.py",
-    "embedded/directory.py",  # the age of the marker of another host
+    "embedded/markers.py",  # the age of the marker of another host
     "common/file_stamps.py",
     "memoize/catalog/catalog.py",
     "memoize/catalog/pruning.py",
