@@ -366,7 +366,7 @@ def test_a_client_uses_nothing_of_a_directory_that_was_swapped_for_its_own(place
 def test_a_shared_parent_is_allowed_and_an_opened_directory_stays_the_same(place: Path) -> None:
     place.chmod(0o777)
     (named := LocalDirectory(place)).prepare()
-    directory = named.held()
+    directory = named.open_pinned()
     swap(place)
     assert directory.path.samefile(place / "aside")
 

@@ -1,1 +1,1 @@
-"""The public calls as procedures (generators without I/O), shared by threads and asyncio."""
+"""The client's calls, as generators that yield their I/O, shared by the sync and async clients."""

@@ -1,10 +1,12 @@
-"""The circuit breaker of a client's cached functions: pure, on the caller's monotonic clock.
+"""The state machine of the circuit breaker that lets cached functions bypass a failed cluster.
 
     CLOSED --a call has failed--> OPEN --the cooldown is over--> HALF_OPEN --probe passed--> CLOSED
                                    ^-------------probe failed--------'
 
 Calls use the cluster only while it is CLOSED. Unlike in most breakers, no call serves as the probe,
 because each would cost its caller another timeout. See docs/design/calls.md#outages.
+
+This module does no I/O and reads no clock. All times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from typing import Final
 COOLDOWN_S: Final = 1.0  # before the first probe, and the least between two
 COOLDOWN_SHARE: Final = 0.1  # of the outage so far; the cooldown after a failed probe
 MAX_COOLDOWN_S: Final = 10.0  # after a failed probe
-RELAPSE_S: Final = 10.0  # a failure of a call that began so soon after a probe shows it too lenient
+# If a call that began this soon after a successful probe fails, the probe has missed the problem.
+RELAPSE_S: Final = 10.0
 MAX_RELAPSE_COOLDOWN_S: Final = 300.0
 
 
@@ -48,24 +51,36 @@ class BreakerState:
     probe_at: float = -inf
     first_cooldown_s: float = COOLDOWN_S
 
-    def call_failed(self, began: float, now: float) -> BreakerState:
-        """Return the state after a request, sent at ``began``, has failed: usually OPEN.
-
-        A cluster may pass every health probe and still fail the calls, as when its writes hang. So
-        the wait for the first probe doubles if the breaker reopens soon after it has closed.
-        """
-        if self.phase is not Phase.CLOSED or began < self.closed_at:  # that outage is known
+    def call_failed(self, sent_at: float, now: float) -> BreakerState:
+        """Return the state after a request that was sent at ``sent_at`` has failed."""
+        belongs_to_past_outage = sent_at < self.closed_at
+        if self.phase is not Phase.CLOSED or belongs_to_past_outage:
             return self
-        cooldown_s = COOLDOWN_S
-        if began < self.closed_at + RELAPSE_S:
+
+        # A cluster may pass every health probe and still fail the calls, as when its writes hang.
+        # So back off if the breaker reopens soon after it has closed.
+        if sent_at < self.closed_at + RELAPSE_S:
             cooldown_s = min(2 * self.first_cooldown_s, MAX_RELAPSE_COOLDOWN_S)
-        return BreakerState(Phase.OPEN, now, self.closed_at, now + cooldown_s, cooldown_s)
+        else:
+            cooldown_s = COOLDOWN_S
+
+        return BreakerState(
+            phase=Phase.OPEN,
+            opened_at=now,
+            closed_at=self.closed_at,
+            probe_at=now + cooldown_s,
+            first_cooldown_s=cooldown_s,
+        )
 
     def probe_began(self) -> BreakerState:
         return replace(self, phase=Phase.HALF_OPEN) if self.phase is Phase.OPEN else self
 
     def probe_failed(self, now: float) -> BreakerState:
-        cooldown_s = min(max(COOLDOWN_SHARE * (now - self.opened_at), COOLDOWN_S), MAX_COOLDOWN_S)
+        """Return the state after a failed probe. Probes get rarer as the outage goes on."""
+        outage_s = now - self.opened_at
+        cooldown_s = max(COOLDOWN_SHARE * outage_s, COOLDOWN_S)
+        cooldown_s = min(cooldown_s, MAX_COOLDOWN_S)
+
         phase = Phase.OPEN if self.phase is Phase.HALF_OPEN else self.phase
         return replace(self, phase=phase, probe_at=now + cooldown_s)
 

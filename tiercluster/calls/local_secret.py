@@ -1,4 +1,4 @@
-"""The secret with which local clients sign pickles: one file for each user, apart from any cache.
+"""The secret with which local clients sign pickles, kept in a per-user file outside any cache.
 
 A cache's directory gets archived, restored and shared. Whoever can plant a pickle there must not be
 able to read the secret, or to plant one beside it.
@@ -23,25 +23,32 @@ from tiercluster.values.signed import Secret, checked_secrets
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
 MAX_FILE_BYTES: Final = 4096
 
-_FOR_PICKLES = "hmac_key"  # the file name of the secret that signs pickles
+_PICKLE_SECRET_FILE = "hmac_key"
 
 
 class LocalSecret(Secret):
     """The user's signing secret, whose file is read or created when it is first needed."""
 
-    def __init__(self, directory: LocalDirectory, name: str = _FOR_PICKLES) -> None:
+    def __init__(self, directory: LocalDirectory, name: str = _PICKLE_SECRET_FILE) -> None:
         super().__init__()
         self._name = name
         self._directory = directory
 
     def keys(self) -> tuple[bytes, ...]:
-        if not self._keys:
-            path = secret_path().with_name(self._name)
-            try:
-                _check_place(path, self._directory)
-                self._keys = checked_secrets(read_or_create(path), "its content")
-            except (OSError, ValueError) as error:
-                raise SerializationError(f"the secret {path} cannot be used: {error}") from None
+        """Return the signing keys. The first call reads their file, or creates it.
+
+        Raises:
+            SerializationError: The file is unreadable, invalid, or in an unsafe location.
+        """
+        if self._keys:
+            return self._keys
+
+        path = secret_path().with_name(self._name)
+        try:
+            _check_outside_caches(path, self._directory)
+            self._keys = checked_secrets(read_or_create(path), "its content")
+        except (OSError, ValueError) as error:
+            raise SerializationError(f"the secret {path} cannot be used: {error}") from None
         return self._keys
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -53,51 +60,70 @@ def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
     """Return the user's signing keys if a usable secret exists, without creating one.
 
     Args:
-        directory: A cache that is in use. A secret inside it is not usable.
+        directory: The cache that is in use, or None for the default cache. A secret inside it is
+            not usable.
     """
-    with suppress(SerializationError):
-        if os.path.lexists(secret_path()):
-            return LocalSecret(directory or LocalDirectory(default_parent())).keys()
-    return ()
+    if not os.path.lexists(secret_path()):
+        return ()
+
+    if directory is None:
+        directory = LocalDirectory(default_parent())
+    try:
+        return LocalSecret(directory).keys()
+    except SerializationError:
+        return ()
 
 
 def secret_path() -> Path:
     """Return the secret's path. It avoids ``~/.config``, which people often publish."""
     state = os.environ.get("XDG_STATE_HOME", "")
     parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
-    return Path(parent, "tiercluster", _FOR_PICKLES)
+    return Path(parent, "tiercluster", _PICKLE_SECRET_FILE)
 
 
-def _check_place(path: Path, directory: LocalDirectory) -> None:
-    """Raise ValueError if the secret would be inside a cache directory.
+def _check_outside_caches(path: Path, directory: LocalDirectory) -> None:
+    """Raise ValueError if the secret's path is inside ``directory`` or the user's cache folder.
 
-    A directory that contains the whole home is exempt: nobody restores that from a stranger.
+    Caches get archived and shared, and whoever has the secret can forge pickles.
     """
-    if not path.is_absolute():
+    if not path.is_absolute():  # "~" could not be expanded.
         raise ValueError("this user has no home directory")
-    home = _real("~")
-    caches = ["~/.cache", os.environ.get("XDG_CACHE_HOME"), directory.parent, directory.path]
-    for cache in map(_real, filter(None, caches)):
-        if _real(path).is_relative_to(cache) and not home.is_relative_to(cache):
+
+    home = _resolve("~")
+    real_path = _resolve(path)
+    locations = ["~/.cache", os.environ.get("XDG_CACHE_HOME"), directory.parent, directory.path]
+    caches = [_resolve(location) for location in locations if location]
+
+    for cache in caches:
+        # A folder that contains the whole home is exempt: nobody restores that from a stranger.
+        if real_path.is_relative_to(cache) and not home.is_relative_to(cache):
             raise ValueError(f"it would be restored together with the cache in {cache}")
 
 
-def _real(path: str | Path) -> Path:
+def _resolve(path: str | Path) -> Path:
     return Path(os.path.realpath(os.path.expanduser(path)))
 
 
 def read_or_create(path: Path) -> bytes:
+    """Return the secret in a file. If the file is missing, create it with a random secret.
+
+    Raises:
+        ValueError: The path is not a regular file, or other users can access it.
+    """
     if not os.path.lexists(path):
-        _create(path)
-    descriptor = system.open(path, os.O_RDONLY | system.O_NONBLOCK)  # a pipe must not block
+        _create_secret(path)
+
+    # Without O_NONBLOCK, opening a named pipe would hang.
+    descriptor = system.open(path, os.O_RDONLY | system.O_NONBLOCK)
     with open(descriptor, "rb") as file:
-        status = os.fstat(file.fileno())
-        if not (stat.S_ISREG(status.st_mode) and revoke_group_access(file.fileno())):
+        is_regular_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+        is_private = is_regular_file and revoke_group_access(descriptor)
+        if not is_private:
             raise ValueError("it is not a file that only you can access; remove it")
         return file.read(MAX_FILE_BYTES).strip()
 
 
-def _create(path: Path) -> None:
+def _create_secret(path: Path) -> None:
     """Write a new random secret, unless another process does so first.
 
     The file is complete before it is linked to its name. Only the first link succeeds, so all

@@ -1,4 +1,4 @@
-"""The names under which users meet the methods of internal base classes."""
+"""Makes error messages name public classes, instead of their internal base classes."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from typing import TypeVar
 C = TypeVar("C", bound=type)
 
 
-def shown_as(public: str) -> Callable[[C], C]:
-    """Return a class decorator that makes error messages show the class name ``public``.
+def shown_as(public_name: str) -> Callable[[C], C]:
+    """Return a class decorator that makes error messages show the class name ``public_name``.
 
     Python names a method by the class that defines it, as in "BaseClient.__init__() got an
     unexpected keyword argument". Users do not know the internal base classes.
     """
 
-    def rename(base: C) -> C:
+    def rename_methods(base: C) -> C:
         for name, member in vars(base).items():
-            function = getattr(member, "__func__", member)
-            if inspect.isfunction(function) and (name == "__init__" or not name.startswith("_")):
-                function.__qualname__ = f"{public}.{name}"
+            function = getattr(member, "__func__", member)  # Unwrap class and static methods.
+            is_public = name == "__init__" or not name.startswith("_")
+            if is_public and inspect.isfunction(function):
+                function.__qualname__ = f"{public_name}.{name}"
         return base
 
-    return rename
+    return rename_methods

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from functools import partial
-from itertools import filterfalse
 
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.globs import Pattern
@@ -20,7 +18,7 @@ from .unconfirmed import BulkDelete
 PAGE_KEYS = 1000
 
 
-OnKeys = Callable[[int], object]  # gets the number of keys in each step of a long call
+OnKeys = Callable[[int], object]  # a progress callback: gets the number of keys just handled
 
 
 def ignore_keys(count: int) -> None:
@@ -28,51 +26,72 @@ def ignore_keys(count: int) -> None:
 
 
 class KeyScan:
-    """A scan that fetches page by page."""
+    """Lists the keys of a namespace, page by page."""
 
     def __init__(self, api: Api, prefix: Key, match: Key | None, limit: int | None) -> None:
-        self._left = math.inf if limit is None else integer("limit", limit)
+        """Prepare a scan. Nothing is sent until the first page is requested.
+
+        Args:
+            api: The calls for the namespace to scan.
+            prefix: The text with which the keys must begin.
+            match: A glob that the keys must match as well, if any.
+            limit: The maximum number of keys to list, if any.
+        """
         self._api = api
+        self._remaining = None if limit is None else integer("limit", limit)
         self._pattern = None if match is None else Pattern(match)
-        encoded_key = api.space.starting_with(prefix)
-        if self._pattern is not None:  # use the longer of the two prefixes
-            encoded_key = max(encoded_key, api.space.starting_with(self._pattern.prefix), key=len)
-        self._needed = api.space.starting_with(prefix)
-        self._cursor = api.store.scan(encoded_key)
+        self._encoded_prefix = api.space.starting_with(prefix)
+
+        # The store can filter only by a prefix, so give it the longest one that we know.
+        scanned_prefix = self._encoded_prefix
+        if self._pattern is not None:
+            pattern_prefix = api.space.starting_with(self._pattern.prefix)
+            scanned_prefix = max(scanned_prefix, pattern_prefix, key=len)
+        self._cursor = api.store.scan(scanned_prefix)
 
     @property
     def is_done(self) -> bool:
-        return self._cursor.is_done or self._left <= 0
+        has_reached_limit = self._remaining is not None and self._remaining <= 0
+        return self._cursor.is_done or has_reached_limit
 
     def page(self) -> Procedure[list[str]]:
         """Return the next keys. A page may be empty although the scan is not done."""
         encoded_keys = yield from self.encoded_keys()
-        if self._api.unconfirmed.pending:
-            encoded_keys = list(filterfalse(self._api.unconfirmed.hides, encoded_keys))
-        return [self._api.space.text(encoded_key) for encoded_key in encoded_keys]
+
+        # A key whose delete has failed, and is being retried, counts as deleted.
+        unconfirmed = self._api.unconfirmed
+        if unconfirmed.pending:
+            encoded_keys = [key for key in encoded_keys if not unconfirmed.hides(key)]
+        return [self._api.space.text(key) for key in encoded_keys]
 
     def encoded_keys(self) -> Procedure[list[bytes]]:
-        """Return the next page as encoded keys."""
-        most = PAGE_KEYS if self._pattern is not None else min(self._left, PAGE_KEYS)
-        listed = yield from self._cursor.page(int(most))
-        found = listed if self._pattern is None else list(filter(self._wants, listed))
-        found = found if len(found) <= self._left else found[: int(self._left)]
-        self._left -= len(found)
-        return found
+        """Fetch the next page of keys that match the pattern, up to the scan's limit."""
+        if self._pattern is not None:
+            # Many keys may not match, so fetch a full page even if the limit is nearly reached.
+            candidates = yield from self._cursor.page(PAGE_KEYS)
+            keys = [key for key in candidates if self._matches(key, self._pattern)]
+        elif self._remaining is not None:
+            keys = yield from self._cursor.page(min(self._remaining, PAGE_KEYS))
+        else:
+            keys = yield from self._cursor.page(PAGE_KEYS)
 
-    def _wants(self, encoded_key: bytes) -> bool:
-        return encoded_key.startswith(self._needed) and (
-            self._pattern is None or self._pattern.matches(self._api.space.text(encoded_key))
-        )
+        if self._remaining is not None:
+            keys = keys[: self._remaining]  # The store may return more keys than we asked for.
+            self._remaining -= len(keys)
+        return keys
+
+    def _matches(self, encoded_key: bytes, pattern: Pattern) -> bool:
+        has_prefix = encoded_key.startswith(self._encoded_prefix)
+        return has_prefix and pattern.matches(self._api.space.text(encoded_key))
 
 
 def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[bytes]]:
     """Return the encoded keys with this prefix, up to ``most`` of them."""
-    scan = KeyScan(api, prefix, None, most)
-    found = []
+    scan = KeyScan(api, prefix, match=None, limit=most)
+    keys = []
     while not scan.is_done:
-        found += yield from scan.encoded_keys()
-    return found
+        keys += yield from scan.encoded_keys()
+    return keys
 
 
 def delete_prefix(api: Api, prefix: Key, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -88,60 +107,66 @@ def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
 
 
 def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-    """Delete the selected keys, and return how many of them could be read.
+    """Delete all keys that a selector (a prefix or a glob) matches, and count the readable ones.
 
-    The store may cut the counting short at the client's timeout, unless the caller follows the
-    progress with ``on_keys``.
+    Args:
+        api: The calls for the keys' namespace.
+        selector: An encoded `Selection`.
+        on_keys: A progress callback, which gets the number of keys in each deleted batch. Without
+            one, the store may stop counting at the client's timeout.
     """
-    delete = _delete_selected(api, selector, on_keys)
-    return (
-        api.store.apply_deadline(api.new_deadline(), delete) if on_keys is ignore_keys else delete
-    )
+    delete = _delete_and_count(api, selector, on_keys)
+    if on_keys is not ignore_keys:
+        return delete
+    return api.store.apply_deadline(api.new_deadline(), delete)
 
 
-def _delete_selected(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[int]:
+def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[int]:
+    """Delete the selected keys and count them. After a failure, queue a retry and raise."""
     total = 0
 
-    def note_deleted(count: int) -> None:
+    def count_batch(count: int) -> None:
         nonlocal total
         total += count
         on_keys(count)
 
     try:
-        yield from api.store.delete_selected(selector, note_deleted)
+        yield from api.store.delete_selected(selector, on_deleted=count_batch)
     except TierclusterError as error:
-        api.unconfirmed.add_pending_bulk_delete(
-            error, (selector, None), bulk_delete_of(api, selector)
-        )
+        api.unconfirmed.add_pending_bulk_delete(error, selector, bulk_delete_of(api, selector))
         raise
     return total
 
 
 def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
-    """Delete the keys that start with ``group``, apart from ``kept``.
+    """Delete all keys that start with ``group``, except for the key ``kept``.
 
-    ``group`` ends with a Redis-style ``{tag}``, so the keys are in one slot.
+    ``group`` ends with a Redis-style hash tag, as in ``f:{1a2b}``, so its keys are on one node.
 
     Returns:
-        Those of the keys that a scan found just before. The delete does not depend on that scan.
+        The deleted keys, as listed just before the delete. Keys written in between are deleted too.
     """
-    start = api.space.starting_with(group)
-    selection = Selection(start, excluded=decode_text(api.space.starting_with(kept)[len(start) :]))
+    encoded_prefix = api.space.starting_with(group)
+    kept_suffix = api.space.starting_with(kept)[len(encoded_prefix) :]
+    selection = Selection(encoded_prefix, excluded=decode_text(kept_suffix))
 
-    def delete() -> Procedure[list[str]]:
-        listed = yield from all_keys(api, group)
-        yield from api.store.delete_selected(selection.encode(), None)
-        return [api.space.text(key) for key in listed if selection.has(key)]
+    def list_and_delete() -> Procedure[list[str]]:
+        listed_keys = yield from all_keys(api, group)
+        yield from api.store.delete_selected(selection.encode(), on_deleted=None)
+        return [api.space.text(key) for key in listed_keys if selection.has(key)]
 
     try:
-        return (yield from with_deadline(api.new_deadline(), delete()))
+        return (yield from with_deadline(api.new_deadline(), list_and_delete()))
     except TierclusterError as error:
-        api.unconfirmed.add_pending_group(error, start, bulk_delete_of(api, start))
+        # The retry also deletes ``kept``, which at worst costs a recomputation.
+        retry = bulk_delete_of(api, encoded_prefix)
+        api.unconfirmed.add_pending_group(error, encoded_prefix, retry)
         raise
 
 
 def bulk_delete_of(api: Api, selector: bytes) -> BulkDelete:
     """Describe a failed delete of the selected keys, so that it can be retried."""
     return BulkDelete(
-        partial(selects, selector), partial(api.store.delete_selected, selector, None)
+        covers=partial(selects, selector),
+        procedure=partial(api.store.delete_selected, selector, None),
     )

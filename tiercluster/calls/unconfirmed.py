@@ -1,7 +1,10 @@
-"""Invalidations that failed without an error for their caller, remembered until they are confirmed.
+"""Retries the deletes that a client owes the cluster after it has hidden a failed write.
 
-    pending --claimed by a write of the key, or by the thread--> deleting --confirmed--> forgotten
-       ^--------------------------- no answer -------------------+
+With ``on_error="miss"``, a failed write or delete raises no error, although the key may still have
+its old value. So the client remembers to delete the key, until the cluster confirms that.
+
+    pending --reserved by a write of the key, or by the thread--> deleting --confirmed--> forgotten
+       ^--------------------------- no answer --------------------+
 
 Meanwhile this client reads the keys as misses, and writes them only after that delete. The reasons
 are in docs/design/calls.md#invalidation.
@@ -14,8 +17,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import compress
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -39,10 +41,8 @@ from tiercluster.operations.operations import (
 from tiercluster.operations.steps import Pause, Procedure, intercepted, with_deadline
 from tiercluster.values.keys import namespace_of
 
-N = TypeVar("N", bound=Hashable)
-
 MAX_KEYS = 100_000  # including tags, whose tokens are stored under keys
-MAX_SWEEPS = 100  # every key that is read or written is compared with each
+MAX_BULK_DELETES = 100  # every key that is read or written is compared with each
 RETRIED_KEYS = 1000  # in one request
 PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
@@ -59,35 +59,58 @@ class BulkDelete(NamedTuple):
     procedure: Callable[[], Procedure[object]]
 
 
+@dataclass(frozen=True, slots=True)
+class _BulkId:
+    """Identifies a pending delete by prefix or pattern."""
+
+    name: Hashable
+
+
+@dataclass(frozen=True, slots=True)
+class _GroupId:
+    """Identifies a pending delete of a *group*: the keys with one prefix that ends in ``{tag}``."""
+
+    prefix: bytes
+
+
+_DeleteId = bytes | _BulkId | _GroupId  # The delete of one key is identified by the encoded key.
+Id = TypeVar("Id", bound=_DeleteId)
+
+
 @dataclass(slots=True)
-class _PendingInvalidation:
+class _PendingDelete:
     """A delete that the cluster has not confirmed yet.
 
     Attributes:
         version: The only version to delete; None for any.
-        noted: How many failed calls have asked for this delete.
-        claimed_until: The deadline of the attempt that is under way, in monotonic seconds.
+        request_count: How many failed calls have asked for this delete.
+        reserved_until: The monotonic deadline of the attempt that is under way, if there is one.
     """
 
     version: int | None
-    noted: int = 0
-    claimed_until: float = 0.0
+    request_count: int = 0
+    reserved_until: float | None = None
+
+    def is_reserved(self, now: float) -> bool:
+        return self.reserved_until is not None and now < self.reserved_until
 
 
 class Unconfirmed:
     """The deletes that a client must retry, because it has hidden the failure of a write.
 
     Until the cluster confirms such a delete, this client reads the key as a miss. All threads share
-    this object. Without ``remembers`` nothing is recorded, because callers get the errors.
+    this object.
+
+    Args:
+        remembers: Whether to record failures at all. A client that raises its errors does not.
     """
 
     def __init__(self, *, remembers: bool = False) -> None:
-        # By encoded key, or by the name of a sweep.
-        self.pending: dict[Hashable, _PendingInvalidation] = {}
+        self.pending: dict[_DeleteId, _PendingDelete] = {}
         self.is_closed = False
-        self._sweeps: dict[Hashable, BulkDelete] = {}
-        # Groups are found by a dict lookup, so they count against MAX_KEYS.
-        self._groups: dict[Any, BulkDelete] = {}
+        self._bulk_deletes: dict[_BulkId, BulkDelete] = {}
+        # A key's group is found by a dict lookup, so groups count against the larger MAX_KEYS.
+        self._group_deletes: dict[_GroupId, BulkDelete] = {}
         self._remembers = remembers
 
     def retry_soon(self) -> None:
@@ -106,78 +129,109 @@ class Unconfirmed:
         try:
             yield write
         except TierclusterError as error:
-            self.add_pending(
-                error, _not_ended(write), write.version if type(write) is DeleteOp else None
-            )
+            # A delete of one specific version must stay conditional when it is retried.
+            version = write.version if type(write) is DeleteOp else None
+            self.add_pending(error, _possibly_stale_keys(write), version)
             raise
 
     def add_pending(
         self, error: TierclusterError, keys: Sequence[bytes], version: int | None = None
     ) -> None:
-        """Record pending deletes for the keys of a failed write or delete.
+        """Queue background deletes for the keys of a failed write or delete.
+
+        Args:
+            error: The failure. Nothing is queued if the caller is going to see it.
+            keys: The encoded keys whose old values may have survived.
+            version: The only version to delete; None for any.
 
         Raises:
             NotRemembered: There is no room for all keys, or the client is closed.
         """
-        if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
+        if not keys or not self._is_hidden_from_caller(error):
             return
+
         with fork_lock():
             self._check_room_for_keys(error, keys)
             for key in keys:
-                self._note(key, version)
+                self._record_request(key, version)
         self.retry_soon()
 
     def add_pending_bulk_delete(
-        self, error: TierclusterError, name: Hashable, sweep: BulkDelete
+        self, error: TierclusterError, name: Hashable, delete: BulkDelete
     ) -> None:
-        """Record a failed delete by prefix or pattern, to be retried. Raises as `add_pending`."""
-        if not self._remembers or isinstance(error, NEVER_A_MISS):
+        """Queue a background retry of a failed delete by prefix or pattern.
+
+        Deletes with the same ``name`` are merged into one.
+
+        Raises:
+            NotRemembered: Too many such deletes are pending, or the client is closed.
+        """
+        if not self._is_hidden_from_caller(error):
             return
+
+        bulk_id = _BulkId(name)
         with fork_lock():
-            self._check_room(error, len({name, *self._sweeps}), MAX_SWEEPS, "prefixes and patterns")
-            self._sweeps[name] = sweep
-            self._note(name, None)
+            new_count = len(self._bulk_deletes.keys() | {bulk_id})
+            self._check_room(error, new_count, limit=MAX_BULK_DELETES, kind="prefixes and patterns")
+            self._bulk_deletes[bulk_id] = delete
+            self._record_request(bulk_id)
         self.retry_soon()
 
-    def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: BulkDelete) -> None:
-        """Record a failed delete of the keys that share a prefix ending in a ``{tag}``."""
-        if not self._remembers or isinstance(error, NEVER_A_MISS):
+    def add_pending_group(self, error: TierclusterError, prefix: bytes, delete: BulkDelete) -> None:
+        """Queue a background retry of a failed delete by a prefix that ends in a ``{tag}``.
+
+        Raises:
+            NotRemembered: Too many deletes are pending, or the client is closed.
+        """
+        if not self._is_hidden_from_caller(error):
             return
+
+        group_id = _group_of(prefix)
         with fork_lock():
-            name = _group_of(prefix)
-            self._check_room_for_keys(error, [name])
-            self._groups[name] = sweep
-            self._note(name, None)
+            self._check_room_for_keys(error, [group_id])
+            self._group_deletes[group_id] = delete
+            self._record_request(group_id)
         self.retry_soon()
 
-    def _check_room_for_keys(self, error: TierclusterError, names: Iterable[Hashable]) -> None:
-        count = len(self.pending) - len(self._sweeps) + len(set(names).difference(self.pending))
-        self._check_room(error, count, MAX_KEYS, "keys")
+    def _is_hidden_from_caller(self, error: TierclusterError) -> bool:
+        return self._remembers and not isinstance(error, NEVER_A_MISS)
 
-    def _check_room(self, error: TierclusterError, count: int, most: int, what: str) -> None:
-        if self.is_closed or count > most:
-            why = (
-                "this client is closed"
-                if self.is_closed
-                else f"at most {most} {what} can be pending"
-            )
-            raise NotRemembered(
-                f"{error}; the old value may remain and cannot be deleted later ({why}): repeat "
-                "this call when the cluster is reachable"
-            ) from error
+    def _check_room_for_keys(self, error: TierclusterError, ids: Iterable[_DeleteId]) -> None:
+        """Raise NotRemembered if deletes of these keys or groups would exceed MAX_KEYS."""
+        present_count = len(self.pending) - len(self._bulk_deletes)
+        new_ids = set(ids).difference(self.pending)
+        self._check_room(error, present_count + len(new_ids), limit=MAX_KEYS, kind="keys")
 
-    def _note(self, name: Hashable, version: int | None) -> None:
-        invalidation = self.pending.setdefault(name, _PendingInvalidation(version))
-        invalidation.version = version if invalidation.version == version else None
-        invalidation.noted += 1
+    def _check_room(self, error: TierclusterError, count: int, *, limit: int, kind: str) -> None:
+        """Raise NotRemembered, caused by ``error``, unless ``count`` deletes may be pending."""
+        if self.is_closed:
+            reason = "this client is closed"
+        elif count > limit:
+            reason = f"at most {limit} {kind} can be pending"
+        else:
+            return
 
-    # --- calls while invalidations are pending ----------------------------------------------------
+        raise NotRemembered(
+            f"{error}; the old value may remain and cannot be deleted later ({reason}): repeat "
+            "this call when the cluster is reachable"
+        ) from error
+
+    def _record_request(self, delete_id: _DeleteId, version: int | None = None) -> None:
+        """Record that a failed call needs this delete, which may already be pending."""
+        delete = self.pending.setdefault(delete_id, _PendingDelete(version))
+        if delete.version != version:
+            delete.version = None  # Only an unconditional delete satisfies both calls.
+        delete.request_count += 1
+
+    # --- calls while deletes are pending ----------------------------------------------------------
 
     def hides(self, key: bytes) -> bool:
         """Return whether a pending delete covers the key, which must then read as a miss."""
-        if key in self.pending or _group_of(key) in self._groups:
+        if key in self.pending:
             return True
-        return any(sweep.covers(key) for sweep in list(self._sweeps.values()))
+        if self._group_deletes and _group_of(key) in self._group_deletes:
+            return True
+        return any(delete.covers(key) for delete in list(self._bulk_deletes.values()))
 
     def guarded(self, operation: Operation, timeout: float) -> Procedure[None]:
         """Carry out an operation as if all failed deletes that await a retry had succeeded.
@@ -185,39 +239,49 @@ class Unconfirmed:
         A read of such a key gives a miss, and a write first completes the delete. All of this takes
         at most ``timeout`` seconds.
         """
-        self.retry_soon()  # the child of a fork has no thread yet
+        self.retry_soon()  # A forked child has no background thread yet.
         operation.until = min(operation.until, monotonic() + timeout)
-        # What to hide is decided before the operation is sent. Otherwise:
-        # 1. The owner answers our read with the old value.
-        # 2. The thread's delete is confirmed, and is no longer pending.
-        # 3. The answer arrives here. Nothing is pending, so the old value would be returned.
-        hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
-        if hidden and operation.is_write:
-            keys = [operation.keys[index] for index in hidden]
-            flush = self._flush_pending(keys, operation.until)
-            yield from intercepted(flush, Operation, partial(_with_patience, operation.patience))
+
+        # Decide what to hide before sending. Otherwise the background thread could complete a
+        # delete while the old value is on its way to us, and we would return that value.
+        hidden_indexes = [index for index, key in enumerate(operation.keys) if self.hides(key)]
+
+        if hidden_indexes and operation.is_write:
+            hidden_keys = [operation.keys[index] for index in hidden_indexes]
+            deletes = self._complete_deletes(hidden_keys, operation.until)
+            # The deletes wait for unreachable nodes just as long as the write itself would.
+            send_like_write = partial(_send_with_patience, operation.patience)
+            yield from intercepted(deletes, Operation, send_like_write)
+
         try:
             yield operation
-        finally:
+        finally:  # Even a failed read may have partial results.
             if isinstance(operation, GetOp | PeekOp):
-                for index in hidden:
+                for index in hidden_indexes:
                     operation.hide(index)
 
-    def _flush_pending(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
-        """Perform the pending deletes of these keys, or wait for the callers that are doing so."""
-        # Only one caller deletes a key at a time (`_claimed`). Otherwise:
-        # 1. The thread sends the pending delete, and it is delayed.
-        # 2. A caller that wants to write the key sends that delete too, and it is confirmed.
-        # 3. The caller's write is applied and acknowledged.
-        # 4. The thread's delete arrives, and removes the new value.
+    def _complete_deletes(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
+        """Perform all pending deletes that cover these keys, so that the keys can be written.
+
+        If another thread is already sending one of the deletes, wait for it. Sending it a second
+        time would be unsafe: the first request could arrive late, and remove the new value.
+
+        Raises:
+            DeadlineExceeded: A delete is still pending at the monotonic time ``until``.
+        """
         while True:
-            yield from self._delete(keys, until)
-            for name, sweep in list(self._sweeps.items()):
-                if any(map(sweep.covers, keys)):
-                    yield from self._sweep(name, until)
-            for name in filter(self._groups.__contains__, map(_group_of, keys)):
-                yield from self._sweep(name, until)
-            if not any(map(self.hides, keys)):
+            yield from self._retry_key_deletes(keys, until)
+
+            for bulk_id, delete in list(self._bulk_deletes.items()):
+                if any(delete.covers(key) for key in keys):
+                    yield from self._retry_bulk_delete(bulk_id, until)
+
+            for key in keys:
+                group_id = _group_of(key)
+                if group_id in self._group_deletes:
+                    yield from self._retry_bulk_delete(group_id, until)
+
+            if not any(self.hides(key) for key in keys):
                 return
             if monotonic() >= until:
                 raise DeadlineExceeded("an earlier delete of this key is not confirmed yet")
@@ -232,114 +296,146 @@ class Unconfirmed:
         """
 
         def delete_keys(keys: list[bytes]) -> Procedure[None]:
-            for at in range(0, len(keys), RETRIED_KEYS):
-                yield from self._delete(keys[at : at + RETRIED_KEYS], monotonic() + timeout)
+            for start in range(0, len(keys), RETRIED_KEYS):
+                batch = keys[start : start + RETRIED_KEYS]
+                yield from self._retry_key_deletes(batch, until=monotonic() + timeout)
 
         def delete_groups(prefixes: list[bytes]) -> Procedure[None]:
             for prefix in prefixes:
-                yield from self._sweep(_group_of(prefix), monotonic() + timeout)
+                yield from self._retry_bulk_delete(_GroupId(prefix), until=monotonic() + timeout)
 
-        keys = [name for name in list(self.pending) if isinstance(name, bytes)]
+        # Iterate over copies, because other threads may add or confirm deletes meanwhile.
+        keys = [delete_id for delete_id in list(self.pending) if isinstance(delete_id, bytes)]
         yield from store.run_per_node(keys, delete_keys)
-        if prefixes := [prefix for (prefix,) in list(self._groups)]:
+
+        prefixes = [group_id.prefix for group_id in list(self._group_deletes)]
+        if prefixes:
             yield from store.run_per_node(prefixes, delete_groups)
-        for name in list(self._sweeps):
+
+        for bulk_id in list(self._bulk_deletes):
             with suppress(TierclusterError):
-                yield from self._sweep(name, monotonic() + timeout)
+                yield from self._retry_bulk_delete(bulk_id, until=monotonic() + timeout)
 
-    def _delete(self, keys: Iterable[bytes], until: float) -> Procedure[None]:
-        """Send the pending deletes of these keys, unless another caller is sending them.
+    def _retry_key_deletes(self, keys: Iterable[bytes], until: float) -> Procedure[None]:
+        """Send the pending deletes of these keys, except those that another thread is sending."""
+        with self._reserve(keys, until) as request_counts:
+            # A request has one version for all its keys. It also stays within one namespace,
+            # because a single forbidden key makes the node deny the whole request.
+            batches = defaultdict[tuple[bytes, int | None], list[bytes]](list)
+            for key in request_counts:
+                pending = self.pending.get(key)
+                version = None if pending is None else pending.version
+                batches[namespace_of(key), version].append(key)
 
-        A denied delete is given up: no retry would succeed, and the node has logged it. Each
-        namespace gets its own request, because a request is denied as a whole.
-        """
-        with self._claimed(keys, until) as claims:
-            batches = defaultdict[tuple[bytes, int | None], dict[bytes, int]](dict)
-            for key, noted in claims.items():
-                version = self.pending.get(key, _PendingInvalidation(None)).version
-                batches[namespace_of(key), version][key] = noted
-            for (_, version), some in batches.items():
-                delete = DeleteOp(tuple(some), version)
+            for (_namespace, version), batch in batches.items():
+                delete = DeleteOp(tuple(batch), version)
                 delete.until = until
-                with suppress(AccessDenied):
+                with suppress(AccessDenied):  # No retry would succeed, and the node has logged it.
                     yield delete
-                self._confirm(some)
+                self._confirm({key: request_counts[key] for key in batch})
 
-    def _sweep(self, name: Hashable, until: float) -> Procedure[None]:
-        with self._claimed((name,), until) as claims:
-            if claims and (sweep := self._sweeps.get(name) or self._groups.get(name)) is not None:
-                with suppress(AccessDenied):  # as in `_delete`
-                    yield from with_deadline(until, sweep.procedure())
-                self._confirm(claims)
+    def _retry_bulk_delete(self, delete_id: _BulkId | _GroupId, until: float) -> Procedure[None]:
+        """Send a pending delete by prefix or pattern, unless another thread is sending it."""
+        with self._reserve([delete_id], until) as request_counts:
+            if not request_counts:
+                return
+
+            if isinstance(delete_id, _GroupId):
+                delete = self._group_deletes.get(delete_id)
+            else:
+                delete = self._bulk_deletes.get(delete_id)
+            if delete is None:
+                return  # Another thread has confirmed it meanwhile.
+
+            with suppress(AccessDenied):  # No retry would succeed, and the node has logged it.
+                yield from with_deadline(until, delete.procedure())
+            self._confirm(request_counts)
 
     @contextmanager
-    def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
-        """Reserve those of the named pending deletes that no other thread is sending.
+    def _reserve(self, ids: Iterable[Id], until: float) -> Iterator[dict[Id, int]]:
+        """Reserve those of the given pending deletes that no other thread is sending.
 
-        Yield how often each was requested so far, by which `_confirm` detects later requests. A
-        reservation expires at ``until``, because its thread may not exist in the child of a fork.
-        After a cancellation it is left to expire: the delete may be in flight, and could arrive
-        after a later write.
+        A reservation expires at ``until``, because its thread may not exist in a forked child.
+
+        Yields:
+            For each reserved delete, how many failed calls have asked for it so far.
         """
+        reserved: dict[Id, _PendingDelete] = {}
         with fork_lock():
             now = monotonic()
-            found = ((name, self.pending.get(name)) for name in names)
-            free = {
-                name: invalidation
-                for name, invalidation in found
-                if invalidation and invalidation.claimed_until <= now
+            for delete_id in ids:
+                delete = self.pending.get(delete_id)
+                if delete is not None and not delete.is_reserved(now):
+                    delete.reserved_until = until
+                    reserved[delete_id] = delete
+            request_counts = {
+                delete_id: delete.request_count for delete_id, delete in reserved.items()
             }
-            for invalidation in free.values():
-                invalidation.claimed_until = until
-            claims = {name: invalidation.noted for name, invalidation in free.items()}
-        try:
-            yield claims
-        except TierclusterError:
-            _unclaim(free.values(), until)
-            raise
-        _unclaim(free.values(), until)
 
-    def _confirm(self, claims: dict[N, int]) -> None:
+        # This is deliberately not a `finally`. After a cancellation the request may still be in
+        # flight, and could undo a later write, so the reservations are left to expire.
+        try:
+            yield request_counts
+        except TierclusterError:
+            _end_reservations(reserved.values(), until)
+            raise
+        _end_reservations(reserved.values(), until)
+
+    def _confirm(self, request_counts: dict[Id, int]) -> None:
         """Stop retrying these deletes, because the cluster has confirmed them.
 
-        ``claims`` says how many failed calls had asked for each delete when it was sent. A delete
-        that was asked for again stays pending, as that call may have begun after it was applied.
+        Args:
+            request_counts: How many failed calls had asked for each delete when it was sent.
         """
         with fork_lock():
-            for name, noted in claims.items():
-                if name in self.pending and self.pending[name].noted == noted:
-                    self._sweeps.pop(name, None)
-                    self._groups.pop(name, None)
-                    del self.pending[name]
+            for delete_id, count_when_sent in request_counts.items():
+                delete = self.pending.get(delete_id)
+                # If another call has failed since, it may concern a value from after our delete.
+                if delete is None or delete.request_count != count_when_sent:
+                    continue
+
+                if isinstance(delete_id, _BulkId):
+                    self._bulk_deletes.pop(delete_id, None)
+                elif isinstance(delete_id, _GroupId):
+                    self._group_deletes.pop(delete_id, None)
+                del self.pending[delete_id]
 
 
-def _with_patience(patience: Patience, operation: Operation) -> Procedure[None]:
+def _send_with_patience(patience: Patience, operation: Operation) -> Procedure[None]:
     operation.patience = patience
     yield operation
 
 
-def _group_of(key: bytes) -> tuple[bytes]:
-    """Return the name under which a failed delete of the key's ``{tag}`` prefix is recorded.
+def _group_of(key: bytes) -> _GroupId:
+    """Return the group of an encoded key: the key up to and including its first closing brace."""
+    if not key:
+        return _GroupId(b"")
 
-    The name is the key up to its first closing brace, in a tuple so that it differs from any key.
-    """
-    return (key[: key.find(b"}", 1 + key[0]) + 1] if key else b"",)
+    namespace_end = 1 + key[0]  # The first byte is the length of the namespace.
+    closing_brace = key.find(b"}", namespace_end)
+    return _GroupId(key[: closing_brace + 1])
 
 
-def _unclaim(pending: Iterable[_PendingInvalidation], until: float) -> None:
+def _end_reservations(deletes: Iterable[_PendingDelete], until: float) -> None:
+    """End the reservations with the deadline ``until``. Any other belongs to another thread."""
     with fork_lock():
-        for invalidation in pending:
-            invalidation.claimed_until = (
-                0.0 if invalidation.claimed_until == until else invalidation.claimed_until
-            )
+        for delete in deletes:
+            if delete.reserved_until == until:
+                delete.reserved_until = None
 
 
-def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
-    """Return the keys whose old values may have survived a failed write, delete or expiry."""
+def _possibly_stale_keys(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
+    """Return the keys that may still have a value which this failed write should have removed."""
     if isinstance(write, StoreOp):
-        left = [write.is_set and not version for version in write.versions]
-    elif isinstance(write, DeleteOp):
-        left = [not found for found in write.found]
-    else:
-        left = [write.ttl is not None and write.ttl <= 0] * len(write.keys)
-    return list(compress(write.keys, left))
+        if not write.is_set:
+            return []  # A conditional write does not promise that the old value is gone.
+        new_versions = zip(write.keys, write.versions, strict=False)
+        return [key for key, new_version in new_versions if not new_version]
+
+    if isinstance(write, DeleteOp):
+        results = zip(write.keys, write.found, strict=True)
+        return [key for key, was_deleted in results if not was_deleted]
+
+    # A touch removes values only if it makes them expire at once.
+    expires_at_once = write.ttl is not None and write.ttl <= 0
+    return list(write.keys) if expires_at_once else []

@@ -99,6 +99,6 @@ def _find_local(given: Path | None, *, creates: bool) -> Path:
     directory = EmbeddedStore.of(given).directory
     if not creates and not os.path.lexists(directory.name):
         advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
-        why = directory.foreign_cache() or advice
+        why = directory.foreign_cache_warning() or advice
         raise Stop(Code.NOT_FOUND, f"no local cache found in {directory.parent}: {why}")
     return directory.parent

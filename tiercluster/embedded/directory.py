@@ -79,12 +79,12 @@ class CacheFolders:
 
     def __init__(self, directory: LocalDirectory) -> None:
         """Open the directory, creating it if needed. Raise Unavailable if it is not usable."""
-        foreign_cache_notice = directory.foreign_cache()
+        foreign_cache_notice = directory.foreign_cache_warning()
         if foreign_cache_notice:
             _log.warning("local() begins with an empty cache: %s", foreign_cache_notice)
 
         directory.prepare()
-        self.directory = directory.held()
+        self.directory = directory.open_pinned()
         self._root = self.directory.path
         self.store = self._root / STORE_FOLDER
         self.files = self.store / "files"

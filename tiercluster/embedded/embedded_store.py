@@ -14,7 +14,7 @@ from tiercluster.common.units import exact_size, size_argument
 from tiercluster.common.urls import refuse_url
 from tiercluster.operations.interface import AsyncConnection, Commit, Namespaces, Store
 from tiercluster.operations.key_slots import slots_with
-from tiercluster.operations.local_directory import SPARE_PARENT, LocalDirectory, default_parent
+from tiercluster.operations.local_directory import FALLBACK_PARENT, LocalDirectory, default_parent
 from tiercluster.operations.operations import GetOp, Operation, Use
 from tiercluster.operations.parts import Manifest
 from tiercluster.operations.selectors import Selection, selection_of
@@ -439,7 +439,7 @@ def _warn_of_fallback(reason: str) -> None:
         "%s, so local() keeps its cache in %s; to choose the place, pass a directory or set "
         "XDG_CACHE_HOME",
         reason,
-        SPARE_PARENT,
+        FALLBACK_PARENT,
     )
 
 

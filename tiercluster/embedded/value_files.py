@@ -27,7 +27,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content
 
 from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.operations.interface import NotKept
-from tiercluster.operations.part_files import DamagedFile, PartFile, divided
+from tiercluster.operations.part_files import DamagedFile, PartFile, regroup_buffers
 from tiercluster.operations.parts import ID_BYTES, PIECE_BYTES, Manifest, Part, pieces
 from tiercluster.platforms.files import SYNC_FLAGS, sync_data
 from tiercluster.values.pieces import Piece, view_of
@@ -110,7 +110,7 @@ def _try_write_compressed(file: FileIO, part: Part, buffers: Sequence[Piece]) ->
 
     offsets = [0]
     with open(file.fileno(), "wb", closefd=False) as writer:
-        for piece_number, views in enumerate(divided(buffers, PIECE_BYTES)):
+        for piece_number, views in enumerate(regroup_buffers(buffers, PIECE_BYTES)):
             frame = compressor.compress(b"".join(views))
             writer.write(add_checksum(frame, key=_piece_identity(part, piece_number)))
             offsets.append(writer.tell())

@@ -1,1 +1,1 @@
-"""What calls and stores agree on: operations, steps, the form of large values, and `Store`."""
+"""The contract between client calls and stores: operations, steps, large values, and `Store`."""

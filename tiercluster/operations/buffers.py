@@ -1,4 +1,4 @@
-"""The memory into which a large value is read."""
+"""Allocates the memory into which a large value is downloaded."""
 
 from __future__ import annotations
 
@@ -18,42 +18,47 @@ from .steps import Procedure
 def fill_new_buffer(
     size_bytes: int, fill: Callable[[memoryview], Procedure[None]], *, is_writable: bool
 ) -> Procedure[Buffer]:
-    """Allocate a buffer, let ``fill`` write into it, and return it.
+    """Allocate a buffer, let ``fill`` write into it, and return it without copying.
 
     A large buffer uses no memory before it is written to.
 
     Returns:
-        A view on which arrays can be built if ``is_writable``, and otherwise bytes.
+        A writable view, on which arrays can be built, if ``is_writable``. Otherwise bytes.
 
     Raises:
         SerializationError: There is not enough memory.
     """
     try:
-        buffer = _writable(size_bytes) if is_writable else BytesIO(bytes(size_bytes))
+        # A BytesIO lets us fill a `bytes` object in place.
+        buffer = _allocate_writable(size_bytes) if is_writable else BytesIO(bytes(size_bytes))
     except (MemoryError, OSError):
         raise out_of_memory(size_bytes) from None
+
     if isinstance(buffer, BytesIO):
-        yield from fill(_view_of(buffer))
-        return buffer.getvalue()  # CPython hands its bytes over, once no view of it is left
+        yield from fill(_safe_getbuffer(buffer))
+        return buffer.getvalue()  # CPython does not copy the bytes once no view of them is left.
+
     view = memoryview(buffer)
     yield from fill(view)
     return view
 
 
-def _writable(size_bytes: int) -> bytearray | mmap.mmap:
-    if size_bytes <= bytes_of(1):
+def _allocate_writable(size_bytes: int) -> bytearray | mmap.mmap:
+    """Allocate zeroed memory. Above 1 MiB it is mapped, so that pages are only used on demand."""
+    if size_bytes <= bytes_of(piece_count=1):
         return bytearray(size_bytes)
+
     memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
     prefer_huge_pages(memory)
     return memory
 
 
-def _view_of(buffer: BytesIO) -> memoryview:
+def _safe_getbuffer(buffer: BytesIO) -> memoryview:
     """Return a view like `BytesIO.getbuffer`, whose slices may safely stay in a traceback."""
     # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
     # together with a view of it, CPython 3.12.1 crashes, and 3.13 prints a BufferError. So all
     # slices refer to an array, whose finalizer keeps the BytesIO reachable until they are gone.
-    whole = buffer.getbuffer()
-    array = (ctypes.c_char * len(whole)).from_buffer(whole)
-    weakref.finalize(array, whole.release)
+    direct_view = buffer.getbuffer()
+    array = (ctypes.c_char * len(direct_view)).from_buffer(direct_view)
+    weakref.finalize(array, direct_view.release)
     return memoryview(array).cast("B")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from itertools import takewhile
 
 from tiercluster.errors import InvalidKey
 from tiercluster.values.keys import Key, decode_text, encode_key
 
 _TOKEN = re.compile(
-    r"(?P<star>\*+)|(?P<one>\?)|\[(?P<not>\^?)(?P<set>(?:\\.|[^\]\\])+)\]|\\(?P<plain>.)|(?P<char>.)",
+    r"(?P<star>\*+)"
+    r"|(?P<any_char>\?)"
+    r"|\[(?P<negation>\^?)(?P<set>(?:\\.|[^\]\\])+)\]"
+    r"|\\(?P<escaped>.)"
+    r"|(?P<char>.)",
     re.DOTALL,
 )
 
@@ -26,14 +29,27 @@ class Pattern:
     """
 
     def __init__(self, pattern: Key) -> None:
-        """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
+        """Parse a pattern. ``user:*:cart`` has the prefix ``user:`` and the rest ``*:cart``.
+
+        Raises:
+            InvalidKey: The pattern is not a valid key, or has an unclosed ``[``.
+        """
         text = decode_text(encode_key(pattern))
         tokens = list(_TOKEN.finditer(text))
         if any(token["char"] == "[" for token in tokens):
             raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")
-        self.prefix = "".join(takewhile(bool, map(_literal, tokens)))
-        others = tokens[len(self.prefix) :]
-        self.rest = "".join("*" if token["star"] else token[0] for token in others)
+
+        prefix_chars = []
+        for token in tokens:
+            char = _literal_char(token)
+            if char is None:
+                break
+            prefix_chars.append(char)
+        self.prefix = "".join(prefix_chars)
+
+        # Several stars in a row mean the same as one.
+        remaining_tokens = tokens[len(prefix_chars) :]
+        self.rest = "".join("*" if token["star"] else token[0] for token in remaining_tokens)
         self._expression = compile_glob(text)
 
     def matches(self, key: str) -> bool:
@@ -46,41 +62,61 @@ def escape_glob(text: str) -> str:
 
 
 def compile_glob(glob: str, separators: str = "") -> re.Pattern[str]:
-    """Translate any text as a glob, in which no star matches one of the ``separators``."""
-    segments = [""]
+    """Translate a glob into a regular expression. Any text is accepted as a glob.
+
+    Args:
+        glob: The pattern, such as ``user:*``.
+        separators: Characters that a star must not match, like ``/`` in the globs of a shell.
+    """
+    segments = [""]  # the regular expressions for the text between the stars
     for token in _TOKEN.finditer(glob):
         if token["star"]:
             segments.append("")
         else:
-            segments[-1] += re.escape(_literal(token)) or _one_of(token)
-    star = f"[^{re.escape(separators)}]*" if separators else ".*"
-    return re.compile(_joined(segments, star), re.DOTALL)
+            segments[-1] += _translate_token(token)
+
+    star_regex = f"[^{re.escape(separators)}]*" if separators else ".*"
+    return re.compile(_join_segments(segments, star_regex), re.DOTALL)
 
 
-def _literal(token: re.Match[str]) -> str:
-    return token["plain"] or token["char"] or ""
+def _literal_char(token: re.Match[str]) -> str | None:
+    """Return the character that a token of a glob stands for, or None if it is a wildcard."""
+    return token["escaped"] or token["char"]
 
 
-def _one_of(token: re.Match[str]) -> str:
-    if token["one"]:
+def _translate_token(token: re.Match[str]) -> str:
+    """Translate a literal character, a ``?``, or a set like ``[^a-c]`` from a glob into a regex."""
+    char = _literal_char(token)
+    if char is not None:
+        return re.escape(char)
+    if token["any_char"]:
         return "."
-    ranges = re.findall(r"(\\.|.)(?:-(\\.|.))?", token["set"], re.DOTALL)
-    spans = [_range(first[-1], last[-1:]) for first, last in ranges]
-    return f"[{token['not']}{''.join(spans)}]"
+
+    # Each item of a set is a character or a range. A character may follow a backslash.
+    ranges = []
+    for first, last in re.findall(r"(\\.|.)(?:-(\\.|.))?", token["set"], re.DOTALL):
+        first_char = first[-1]
+        last_char = last[-1] if last else first_char
+        ranges.append(_translate_range(first_char, last_char))
+    return f"[{token['negation']}{''.join(ranges)}]"
 
 
-def _range(first: str, last: str) -> str:
+def _translate_range(first: str, last: str) -> str:
     """Return a range for a regex character class. Like Redis, accept its ends in any order."""
-    return "-".join(re.escape(end) for end in sorted((first, last or first)))
+    low, high = sorted((first, last))
+    return f"{re.escape(low)}-{re.escape(high)}"
 
 
-def _joined(segments: list[str], star: str) -> str:
-    """Join the segments between a glob's stars into one regular expression.
+def _join_segments(segments: list[str], star_regex: str) -> str:
+    """Join the regular expressions for the text between a glob's stars into one.
 
-    Every star but the last matches lazily and never backtracks. This still finds every match, and
-    avoids a polynomial blow-up on long keys.
+    For the glob ``a*b*c``, the segments are a, b and c, and the result is ``a(?>.*?b).*c``.
     """
-    first, *others = segments
-    if not others:
-        return first
-    return first + "".join(f"(?>{star}?{segment})" for segment in others[:-1]) + star + others[-1]
+    if len(segments) == 1:
+        return segments[0]
+
+    # Every star but the last matches lazily, in an atomic group that never backtracks. This still
+    # finds every match, and avoids a polynomial blow-up on long keys.
+    first, *middle, last = segments
+    atomic_groups = "".join(f"(?>{star_regex}?{segment})" for segment in middle)
+    return first + atomic_groups + star_regex + last

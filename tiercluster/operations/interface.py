@@ -1,8 +1,8 @@
-"""The interface between a client and the place where its entries are: a cluster, or a directory.
+"""The interface between a client and its store, which is a cluster or a local directory.
 
-A `Connection` carries out the operations on keys (`operations.py`). What depends on how the
-entries are laid out is a procedure of the `Store`: going through many keys, and moving the bytes of
-large values. Such a procedure may yield operations that only its own connections know.
+A `Connection` carries out the operations on keys (`operations.py`). Work that depends on how the
+entries are laid out is a procedure of the `Store`: scanning many keys, and moving the bytes of
+large values. Such a procedure may yield operations that only the store's own connections know.
 
 All keys and prefixes here are encoded, and all errors are `TierclusterError`.
 """
@@ -70,7 +70,11 @@ class Counts:
     map_version: int = 0
 
     def __add__(self, other: Counts) -> Counts:
-        return Counts(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
+        sums = {
+            field.name: getattr(self, field.name) + getattr(other, field.name)
+            for field in fields(self)
+        }
+        return Counts(**sums)
 
 
 class Namespaces(NamedTuple):
@@ -84,7 +88,10 @@ class Connection(Protocol):
     """Carries out operations for any number of threads."""
 
     def call(self, operation: Operation, timeout: float) -> None:
-        """Fill in the operation's results, by its ``until`` and within ``timeout`` seconds."""
+        """Carry out an operation, and record its results in it.
+
+        The call takes at most ``timeout`` seconds, and ends by the deadline ``operation.until``.
+        """
 
     def counts(self) -> Counts: ...
 
@@ -176,15 +183,21 @@ class Download(Protocol):
 
 @runtime_checkable
 class Store(Protocol):
-    """The place where a client's entries are: a cluster, or a local directory.
+    """The backend that holds a client's entries: a cluster, or a local directory.
 
     Creating a store does no I/O. The default methods suit a store that is not distributed. Clients
     with equal stores may share their connections.
+
+    Attributes:
+        directory: The store's directory, if it is on this machine. No secret may be kept there.
+        file_bytes: Values up to this size are never stored as files. See
+            docs/design/large-values.md.
+        inline_bytes: The `GetOp.inline_bytes` for reads that will download any large value.
     """
 
-    directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
-    file_bytes: int  # no value up to this size is a file; see docs/design/large-values.md
-    inline_bytes: int = 0  # for a `GetOp` whose large values would be downloaded
+    directory: LocalDirectory | None
+    file_bytes: int
+    inline_bytes: int = 0
 
     @property
     def location(self) -> str:
@@ -237,7 +250,7 @@ class Store(Protocol):
         return []
 
     def components_hiding_entries(self) -> Procedure[list[str]]:
-        """Return the names of the components that are out, if all copies of an entry may be too."""
+        """Return the names of the failed components, if they may hold all copies of some entry."""
         yield from ()
         return []
 
@@ -292,12 +305,12 @@ class Store(Protocol):
     # --- large values ---------------------------------------------------------------------------
 
     def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
-        """Return whether a value above ``file_bytes`` is stored sooner as a file than as an entry.
+        """Return whether a value above ``file_bytes`` is quicker to store as a file than inline.
 
         Args:
             size_bytes: The size of the encoded value.
-            persists: As an entry, the value would be persistent.
-            is_bulk: As an entry, the value would share a write with others.
+            persists: Whether the entry would have to survive a crash.
+            is_bulk: Whether the entry would be written together with others.
         """
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
@@ -309,12 +322,17 @@ class Store(Protocol):
     def upload(self, key: bytes, metadata: Metadata) -> Upload: ...
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> Download:
-        """Return a reader of the large value whose manifest the operation ``read`` has found."""
+        """Return a reader for the large value whose manifest was found by ``read``."""
 
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        """Return the keys whose large values lack a part, without reading any value.
+        """Return the keys of the large values that have a missing file, without reading any value.
 
-        If there are several values, a store may check only their first parts.
+        If there are several values, a store may check only the first file of each.
+
+        Args:
+            read: The operation that has found the values.
+            manifests: The description of each value's files, by key.
+            use: Whether to keep the files readable for a moment, and to count a hit.
         """

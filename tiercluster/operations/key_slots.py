@@ -1,4 +1,7 @@
-"""From a key to its slot. Keys that share a slot are on one node, and can be written together."""
+"""Maps keys to slots: the 1,024 groups of keys that the cluster distributes among its nodes.
+
+Keys that share a slot are on one node, and can be written together.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ SLOTS = 1024
 SLOT_MASK = SLOTS - 1
 _DROPPED_BITS = 4  # the lowest bits of the CRC, which do not count towards the slot
 _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
-_ENDING_CHARS = 3  # the fewest with which `_endings` reaches all slots
+_SUFFIX_CHARS = 3  # the fewest with which `_suffix_by_slot` covers all slots
 
 
 def slot_of(key: bytes) -> int:
@@ -28,38 +31,51 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     if len(keys) == 1:
         return [slot_of(keys[0])]
     if _BRACE in b"".join(keys):
-        return list(map(slot_of, keys))
-    return [crc >> _DROPPED_BITS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
+        return [slot_of(key) for key in keys]
+
+    # Hot path: no key has a hash tag, so `map` can compute all CRCs without running Python code.
+    crcs = map(crc_hqx, keys, repeat(0))
+    return [crc >> _DROPPED_BITS & SLOT_MASK for crc in crcs]
 
 
 def slots_with(prefix: bytes) -> range:
     """Return the slots that keys with this prefix can be in: just one if it has a ``{tag}``."""
-    if _BRACE not in prefix or _tag_of(prefix) == prefix:
+    has_hash_tag = _BRACE in prefix and _tag_of(prefix) != prefix
+    if not has_hash_tag:
         return range(SLOTS)
-    return range(slot := slot_of(prefix), slot + 1)
+
+    slot = slot_of(prefix)
+    return range(slot, slot + 1)
 
 
 def tag_in_slot(start: str, slot: int) -> str:
-    """Return a hash tag that begins with ``start``, and puts its keys in this slot.
-
-    A CRC is linear, so an ending changes the slot of every text by the same bits.
-    """
-    with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> _DROPPED_BITS & SLOT_MASK
-    return start + _endings()[with_zeros ^ slot]
+    """Return a hash tag that begins with ``start``, and puts its keys in the given slot."""
+    # A CRC is linear: slot(start + suffix) == slot(start + zeros) ^ slot(suffix). So we can look up
+    # the suffix that we need, instead of searching for it.
+    slot_with_zeros = _hash_to_slot(start.encode() + bytes(_SUFFIX_CHARS))
+    return start + _suffix_by_slot()[slot_with_zeros ^ slot]
 
 
 @cache
-def _endings() -> dict[int, str]:
-    """Return, for each slot, a text of _ENDING_CHARS characters that hashes to that slot."""
-    endings = map("".join, product("0123456789abcdef", repeat=_ENDING_CHARS))
-    return {crc_hqx(ending.encode(), 0) >> _DROPPED_BITS & SLOT_MASK: ending for ending in endings}
+def _suffix_by_slot() -> dict[int, str]:
+    """Return, for each slot, a text of _SUFFIX_CHARS characters that hashes to that slot."""
+    suffixes = ["".join(chars) for chars in product("0123456789abcdef", repeat=_SUFFIX_CHARS)]
+    return {_hash_to_slot(suffix.encode()): suffix for suffix in suffixes}
+
+
+def _hash_to_slot(data: bytes) -> int:
+    """Hash bytes to a slot. `slot_of` and `slots_of` repeat this formula, to save a call."""
+    return crc_hqx(data, 0) >> _DROPPED_BITS & SLOT_MASK
 
 
 def _tag_of(key: bytes) -> bytes:
     """Return the bytes to hash: the text in the key's first pair of braces, or the whole key.
 
-    Braces in the namespace do not count, or all keys of that namespace would share a slot.
+    Braces in the namespace are ignored, or all keys of that namespace would share a slot.
     """
-    start = key.find(b"{", 1 + key[0])
-    end = key.find(b"}", start + 1)
-    return key[start + 1 : end] if 0 <= start < end - 1 else key
+    # An encoded key begins with the length of its namespace, and then the namespace.
+    opening = key.find(b"{", 1 + key[0])
+    closing = key.find(b"}", opening + 1)
+    if opening < 0 or closing <= opening + 1:  # no braces, or nothing between them
+        return key
+    return key[opening + 1 : closing]

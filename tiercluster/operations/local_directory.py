@@ -1,12 +1,12 @@
-"""The private directory in which one user's clients keep their files.
+"""The private directory in which a user's clients keep their files, safe from other users.
 
     DIRECTORY/tiercluster-UID/    only its user may enter
         store/, ...  the cache of `tiercluster.local` (`embedded/directory.py`)
         copies/      the `disk_cache` of clients, if they name this DIRECTORY
 
 Another user may be able to rename DIRECTORY or its entries, and so put another directory at this
-path. Files are therefore used only through `LocalDirectory.held`, which checks the directory that
-it has opened, and not its path. What touches the disk raises OSError.
+path. Files are therefore used only through `LocalDirectory.open_pinned`, which checks the directory
+that it has opened, and not its path. All methods that access the disk may raise OSError.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from tiercluster.platforms.portable import system
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
 COPIES = "copies"
-SPARE_PARENT = Path(LASTING_TEMP)
+FALLBACK_PARENT = Path(LASTING_TEMP)
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
     | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.juicefs", "fuse.gcsfuse"}
 )
-# Version control and backup tools pass over a directory that has these.
+# Version control and backup tools skip a directory that has these files.
 TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
-_FOLDER = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
+_FOLDER_FLAGS = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
+_DESCRIPTOR_PATH_PARTS = 5  # in /proc/self/fd/N, counting the root
 
 
 class LockFile(OpenFile):
@@ -81,7 +82,7 @@ class LocalDirectory:
     Attributes:
         parent: The directory that the user has named.
         name: The ordinary path of the subdirectory, for messages.
-        path: The path through which its files are accessed; see `held`.
+        path: The path through which its files are accessed; see `open_pinned`.
         copies: The folder of the client's ``disk_cache``.
     """
 
@@ -93,128 +94,161 @@ class LocalDirectory:
         self._folder: OpenFile | None = None  # keeps open the descriptor that ``path`` names
 
     def prepare(self) -> None:
-        """Create the missing directories. Raise Unavailable if the place is unfit for a cache."""
-        if kind := network_file_system(self.parent):
+        """Create the private directory and its parents, if they are missing.
+
+        Raises:
+            Unavailable: The location is not suitable for a cache.
+        """
+        file_system = network_file_system(self.parent)
+        if file_system is not None:
             raise Unavailable(
-                f"{self.parent} is on a network file system ({kind}), but a local cache serves "
-                "only one machine: choose a directory on a local disk, or run a cluster"
+                f"{self.parent} is on a network file system ({file_system}), but a local cache "
+                "serves only one machine: choose a directory on a local disk, or run a cluster"
             )
-        if (self.parent / "lock").exists() and (self.parent / "cold").is_dir():
+
+        belongs_to_node = (self.parent / "lock").exists() and (self.parent / "cold").is_dir()
+        if belongs_to_node:
             raise Unavailable(
                 f"{self.parent} is the --data of `tiercluster start`: connect to that node with "
                 "Client('HOST:PORT'), or choose another directory"
             )
+
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
         is_new = not self.path.exists()
         self.path.mkdir(0o700, exist_ok=True)
+
         if is_new and not is_private(self.path.lstat()):
+            # Remove the directory, or the next attempt would advise a chmod, which cannot help.
             with suppress(OSError):
-                self.path.rmdir()  # or the next attempt would advise chmod, which cannot help
+                self.path.rmdir()
             raise Unavailable(
                 f"{self.parent} is on a drive that ignores file permissions, so other users could "
                 "read or change the cache: choose a directory on another drive"
             )
 
-    def foreign_cache(self) -> str:
-        """Return a warning if ``parent`` has only another user id's cache, and otherwise "".
+    def foreign_cache_warning(self) -> str | None:
+        """Return a warning if this user has no cache in ``parent``, but another user id has one.
 
         That happens when a cache is restored under a different user id.
         """
         if os.path.lexists(self.name):
-            return ""
-        others = set(glob.glob("tiercluster-[0-9]*", root_dir=self.parent))
-        others.discard(self.name.name)  # which another process may just have created
-        if not others:
-            return ""
-        other = self.parent / min(others)
+            return None
+
+        other_names = set(glob.glob("tiercluster-[0-9]*", root_dir=self.parent))
+        other_names.discard(self.name.name)  # Another process may just have created our cache.
+        if not other_names:
+            return None
+
+        other_cache = self.parent / min(other_names)
         uid = system.geteuid()
         return (
-            f"{other} is the cache of another user id, and is not used; if it is yours, move it in "
-            f"place of {self.name} and run `chown -R {uid} {self.name}`"
+            f"{other_cache} is the cache of another user id, and is not used; if it is yours, move "
+            f"it in place of {self.name} and run `chown -R {uid} {self.name}`"
         )
 
-    def held(self) -> LocalDirectory:
-        """Open this directory, and return a copy whose paths are immune to renames.
+    def open_pinned(self) -> LocalDirectory:
+        """Open this directory, and return a copy whose paths still lead to it after a rename.
 
-        The paths stay valid for as long as the returned object exists.
+        The copy's paths go through an open descriptor, so another user cannot redirect them. They
+        stay valid for as long as the returned object exists.
 
         Raises:
             Unavailable: The directory is not private to this user.
         """
-        self._check_private(self.name.lstat())  # for a better error than that of `open`
-        folder = OpenFile(self.name, _FOLDER)
-        self._check_private(found := folder.stat())
-        directory = self._by_link(OWN_PROCESS / "fd" / str(folder.descriptor), found)
-        directory._folder = folder
-        return directory
+        # This first check only gives a better error than `open` would.
+        self._check_private(self.name.lstat())
+
+        folder = OpenFile(self.name, _FOLDER_FLAGS)
+        status = folder.stat()
+        self._check_private(status)
+
+        pinned = self._pin_to_descriptor(folder.descriptor, status)
+        pinned._folder = folder
+        return pinned
 
     @contextmanager
     def opened_copies(self) -> Iterator[Path]:
-        """Yield a rename-proof path to the disk cache's folder, after removing unsafe links.
+        """Yield a path to the disk cache's folder that other users cannot redirect.
 
-        A restored archive may have brought such links; see `common/links.py`.
+        Links that lead out of the folder are removed first. A restored archive may have brought
+        such links; see `common/links.py`.
         """
         try:
-            directory = self.held()
-            directory._contain_copies()
-            yield directory.copies
+            pinned = self.open_pinned()
+            pinned._remove_unsafe_links()
+            yield pinned.copies
         except OSError as error:
+            # Show the user the ordinary path, instead of /proc/self/fd/N/...
             if isinstance(error.filename, str) and error.filename.startswith(str(OWN_PROCESS)):
-                error.filename = str(self.name.joinpath(*Path(error.filename).parts[5:]))
+                relative_parts = Path(error.filename).parts[_DESCRIPTOR_PATH_PARTS:]
+                error.filename = str(self.name.joinpath(*relative_parts))
             raise
 
-    def _contain_copies(self) -> None:
-        """Remove symbolic links and special files from the disk cache, and copy hard-linked files.
+    def _remove_unsafe_links(self) -> None:
+        """Remove symbolic links and special files from the disk cache; copy hard-linked files."""
+        if not self._find_unsafe_links():
+            return
 
-        The search is repeated under a lock. Otherwise one client could replace a file after another
-        client has replaced and locked it.
-        """
+        # Search again under a lock. Otherwise one client could replace a file after another client
+        # has already replaced and locked it.
+        lock_path, open_flags = file_locks.for_folder(self.path)
+        with closing(LockFile(lock_path, open_flags)) as lock:
+            file_locks.wait_for(lock.descriptor, file_locks.EXCLUSIVE)
+            try:
+                for path in self._find_unsafe_links():
+                    cut_off(path)
+            finally:
+                lock.release()
 
-        def found() -> list[Path]:
-            is_folder = self.copies.is_dir() and not self.copies.is_symlink()
-            if os.path.lexists(self.copies) and not is_folder and not is_hard_link(self.copies):
-                return [self.copies]
-            return list(ways_out(self.copies))
-
-        if found():
-            with closing(LockFile(*file_locks.for_folder(self.path))) as lock:
-                file_locks.wait_for(lock.descriptor, file_locks.EXCLUSIVE)
-                try:
-                    for path in found():
-                        cut_off(path)
-                finally:
-                    lock.release()
+    def _find_unsafe_links(self) -> list[Path]:
+        """Return the paths in the disk cache through which files outside it could be reached."""
+        is_real_folder = self.copies.is_dir() and not self.copies.is_symlink()
+        if os.path.lexists(self.copies) and not is_real_folder and not is_hard_link(self.copies):
+            return [self.copies]
+        return list(ways_out(self.copies))
 
     def open_file(self, relative: str, flags: int) -> int:
-        """Open the file of a large value without following links, and return its descriptor.
+        """Open a file within this directory without following links, and return its descriptor.
 
-        This is as safe as `held`, and much quicker.
+        This is as safe as `open_pinned`, and much quicker.
 
         Raises:
             FileNotFoundError: The file is missing, or its path contains a link or a pipe.
         """
         if not HAS_DIR_FD:
             return system.open(self.name / relative, flags | system.O_NOFOLLOW)
-        *folders, name = relative.split("/")
-        opened = [os.open(self.name, _FOLDER)]
+
+        # Open each folder relative to its parent, so that none can be swapped for a link meanwhile.
+        *folder_names, file_name = relative.split("/")
+        parent = os.open(self.name, _FOLDER_FLAGS)
+        descriptors = [parent]
         try:
-            self._check_private(os.fstat(opened[0]))
-            for folder in folders:
-                opened.append(_open_own(opened[-1], folder, _FOLDER, stat.S_IFDIR))
-            return _open_own(opened[-1], name, flags, stat.S_IFREG)
+            self._check_private(os.fstat(parent))
+            for folder_name in folder_names:
+                parent = _open_child(parent, folder_name, _FOLDER_FLAGS, file_type=stat.S_IFDIR)
+                descriptors.append(parent)
+            return _open_child(parent, file_name, flags, file_type=stat.S_IFREG)
         finally:
-            for descriptor in opened:
+            for descriptor in descriptors:
                 os.close(descriptor)
 
-    def _by_link(self, link: Path, found: os.stat_result) -> LocalDirectory:
-        """Return this directory as reached through its descriptor's link in /proc.
+    def _pin_to_descriptor(self, descriptor: int, status: os.stat_result) -> LocalDirectory:
+        """Return a copy of this directory whose path is the descriptor's link in /proc.
 
-        Without such links, as on macOS, use the ordinary path, but raise Unavailable if other users
-        could redirect that path.
+        Where there are no such links, as on macOS, the copy has the ordinary path.
+
+        Args:
+            descriptor: The open directory.
+            status: The result of ``fstat`` for that descriptor.
+
+        Raises:
+            Unavailable: The ordinary path is needed, but other users could redirect it.
         """
+        link = OWN_PROCESS / "fd" / str(descriptor)
         with suppress(OSError):
-            if os.path.samestat(link.stat(), found):
-                return LocalDirectory(self.parent, link)
+            if os.path.samestat(link.stat(), status):
+                return LocalDirectory(self.parent, path=link)
+
         for folder in reversed(self.name.parents):
             if lets_others_replace(folder.lstat()) or folder.is_symlink():
                 raise Unavailable(
@@ -224,32 +258,34 @@ class LocalDirectory:
         self._check_private(self.name.lstat())
         return LocalDirectory(self.parent)
 
-    def _check_private(self, found: os.stat_result) -> None:
-        if not stat.S_ISDIR(found.st_mode):
+    def _check_private(self, status: os.stat_result) -> None:
+        """Raise Unavailable unless this is a directory that only the current user can access."""
+        if not stat.S_ISDIR(status.st_mode):
             raise Unavailable(
                 f"{self.name} is a link or a file: remove it, or choose another directory"
             )
-        if not is_own(found):
+        if not is_own(status):
             raise Unavailable(
                 f"{self.name} belongs to another user: remove it, choose another directory, or "
                 f"run `chown -R {system.geteuid()} {self.name}` if you trust that user"
             )
-        if not is_private(found) and not self._restore_privacy(found):
+        if not is_private(status) and not self._restore_privacy(status):
             raise Unavailable(
                 f"{self.name} is accessible to other users: remove it, or run `chmod -R go= "
                 f"{self.name}` if you trust them"
             )
 
-    def _restore_privacy(self, found: os.stat_result) -> bool:
-        """Revoke the group's access, unless others have access too, or own anything inside.
+    def _restore_privacy(self, status: os.stat_result) -> bool:
+        """Try to revoke the group's access to this directory. Return whether it is private now.
 
-        Return whether the directory is private now. Nobody else can then reach what is inside.
+        Nothing is changed if the contents cannot be trusted: if users outside the group have access
+        too, or another user owns anything inside.
         """
-        if not is_open_to_group_only(found):
+        if not is_open_to_group_only(status):
             return False
 
-        with closing(OpenFile(self.name, _FOLDER)) as folder:
-            is_same_folder = os.path.samestat(folder.stat(), found)
+        with closing(OpenFile(self.name, _FOLDER_FLAGS)) as folder:
+            is_same_folder = os.path.samestat(folder.stat(), status)
             if not is_same_folder or not _owns_contents(self.name):
                 return False
             return revoke_group_access(folder.descriptor)
@@ -265,14 +301,16 @@ def _owns_contents(top: Path) -> bool:
     return True
 
 
-def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
-    if stat.S_IFMT(os.lstat(name, dir_fd=folder).st_mode) != kind:
+def _open_child(parent: int, name: str, flags: int, *, file_type: int) -> int:
+    """Open an entry of the open folder ``parent``. An entry of another type counts as missing."""
+    status = os.lstat(name, dir_fd=parent)
+    if stat.S_IFMT(status.st_mode) != file_type:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-    return os.open(name, flags, dir_fd=folder)
+    return os.open(name, flags, dir_fd=parent)
 
 
 def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Path:
-    """Return the user's cache directory, or SPARE_PARENT if there is no usable local one.
+    """Return the user's cache directory, or FALLBACK_PARENT if there is no usable local one.
 
     In the second case, ``on_fallback`` is called with the reason.
     """
@@ -282,27 +320,31 @@ def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Pat
         path = Path(os.environ.get("XDG_CACHE_HOME") or user_cache_dir())
     except RuntimeError:  # HOME is not set, and the user has no entry in /etc/passwd
         on_fallback("this user has no home directory")
-        return SPARE_PARENT
+        return FALLBACK_PARENT
 
     if not path.is_absolute():
         on_fallback(f"{path} is not an absolute path")
-    elif not os.access(_nearest(path), os.W_OK):
+    elif not os.access(_nearest_existing(path), os.W_OK):
         on_fallback(f"{path} is not writable")
-    elif kind := network_file_system(path):
-        on_fallback(f"{path} is on a network file system ({kind})")
+    elif file_system := network_file_system(path):
+        on_fallback(f"{path} is on a network file system ({file_system})")
     else:
         return path
-    return SPARE_PARENT
+    return FALLBACK_PARENT
 
 
-def network_file_system(path: Path) -> str:
-    """Return the type of the path's network file system; "" if local or unknown, as on macOS."""
-    with suppress(OSError):
-        if (kind := file_system_type(_nearest(path))) in NETWORK_FILE_SYSTEMS:
-            return kind
-    return ""
+def network_file_system(path: Path) -> str | None:
+    """Return the type of the network file system that a path is on, such as "nfs".
+
+    The result is None if the file system is local, or unknown, as on macOS.
+    """
+    try:
+        file_system = file_system_type(_nearest_existing(path))
+    except OSError:
+        return None
+    return file_system if file_system in NETWORK_FILE_SYSTEMS else None
 
 
-def _nearest(path: Path) -> Path:
+def _nearest_existing(path: Path) -> Path:
     """Return the path if it exists, and otherwise its nearest existing ancestor."""
     return next(candidate for candidate in (path, *path.parents) if os.path.exists(candidate))

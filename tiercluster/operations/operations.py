@@ -1,4 +1,4 @@
-"""The operations: what one request asks of a store, and the results that the store fills in."""
+"""The requests that a client sends to a store. The store records each result in its request."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class Place(IntEnum):
 
 
 class Use(IntEnum):
-    """Whether a check for a large value's files also keeps them for a moment, and counts a hit."""
+    """The side effects of checking that a large value's files exist."""
 
     NONE = 0
-    KEEP = 1  # they are being read: keep them for a moment, even if they are overwritten
-    HIT = 2  # the same, and count a read
+    KEEP = 1  # Keep the files for a moment even if the value is overwritten: it is being read.
+    HIT = 2  # Keep the files, and also count a hit.
 
 
 class Path(NamedTuple):
@@ -65,23 +65,23 @@ NEAR: Final = Path()
 class Patience(IntEnum):
     """Whether a call waits until its deadline for unreachable nodes, which may be restarting."""
 
-    HURRIED = -1  # no, and a node that asks the call to wait does not extend its timeout either
-    NONE = 0
-    ONCE = 1  # not if an earlier call has waited in vain
+    HURRIED = -1  # Never wait, and do not extend the timeout when a node asks the call to wait.
+    NONE = 0  # Never wait.
+    ONCE = 1  # Wait, unless an earlier call has already waited without success.
     ALWAYS = 2
-    COSTLY = 3  # failing means computing, so it also outwaits a node that is short of CPU time
+    COSTLY = 3  # Also wait for a node that is short of CPU time, since a failure means recomputing.
 
 
 class Operation:
     """One request to a store.
 
     Attributes:
-        name: What telemetry calls it.
-        is_write: It may have been applied even if no answer came.
-        is_repeatable: Applying it again has the same effect.
-        is_set: It stores without a condition. Applied again, it might undo a newer write.
-        until: In monotonic seconds, an upper bound on the deadline. Once it is sent, the deadline
-            itself, which a slow link postpones (`Attempt.allow`).
+        name: The name of the operation in telemetry.
+        is_write: The operation changes data, and may have been applied even if no answer came.
+        is_repeatable: Applying the operation twice has the same effect as applying it once.
+        is_set: The operation stores unconditionally, so a repetition might undo a newer write.
+        until: The latest allowed deadline, in monotonic seconds. Sending the operation replaces
+            this by the actual deadline, which a slow link postpones (`Attempt.allow`).
         store_id: The identity of the store that has answered. Versions mean nothing in another.
     """
 
@@ -96,17 +96,20 @@ class Operation:
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None
 
-    # Only a cluster heeds or sets these:
+    # The remaining attributes are used only by a cluster.
     bad_request: ClassVar[type[TierclusterError]] = ProtocolError  # raised for a BAD_REQUEST
     patience = Patience.NONE
     node: str | None = None  # the member to ask; None: the owner of each key
     ring_version = float("inf")  # if ``node`` is asked as an owner: the version of key placement
-    path: Path = NEAR  # by which the last answer came
+    path: Path = NEAR  # the network path of the last answer
     answered_by: str = ""  # the node whose answer is being read
     router: object = None  # in use when the last answer came; see the cluster's `router_of`
 
     def note_answer_of(self, other: Operation) -> None:
-        """Copy which store and node have answered from an operation that included this one."""
+        """Record that this operation was answered by the same store and node as ``other``.
+
+        ``other`` is the combined request as a part of which this operation was sent.
+        """
         self.store_id = other.store_id
         self.answered_by = other.answered_by
         self.router = other.router
@@ -135,7 +138,11 @@ class Fetched(NamedTuple):
     place: int
     is_persistent: bool
     node: str  # the node that answered
-    cost_bits: int  # the bits COST of the entry's flags
+    cost_bits: int  # the computing time, as encoded in the entry's flags (the mask COST)
+
+
+# The fields of `Fetched` from ``version`` on, for a read that has not asked for them.
+_NO_META: Final = (0, None, 0, False, "", 0)
 
 
 class GetOp(Operation):
@@ -185,12 +192,20 @@ class GetOp(Operation):
         place: int,
         node: str,
     ) -> None:
-        """Record one key's value together with its version, TTL and location.
+        """Record what the store has found for one of the requested keys.
 
-        ``flags`` is the whole stored byte, which is split into encoding, persistence and cost.
+        Args:
+            index: The position of the key in ``keys``.
+            data: The stored bytes, or None for a miss.
+            flags: The stored flags, which combine the encoding, persistence and computing time.
+            version: The version of the entry.
+            ttl: The seconds until the entry expires, or None if it never does.
+            place: The tier in which the entry was found, as a `Place`.
+            node: The node that has answered.
         """
         self.datas[index] = data
         self.flags[index] = flags & ENCODING
+        # Hot path: a plain tuple, with the fields of `Fetched` from ``version`` on.
         self._metas[index] = version, ttl, place, bool(flags & PERSISTENT), node, flags & COST
 
     def found(self, index: int) -> Fetched | None:
@@ -198,7 +213,7 @@ class GetOp(Operation):
         data = self.datas[index]
         if data is None:
             return None
-        meta = self._metas.get(index, (0, None, 0, False, "", 0))
+        meta = self._metas.get(index, _NO_META)
         return Fetched(data, self.flags[index], *meta)
 
     def value(self, codec: ValueCodec, default: Any) -> Any:
@@ -228,6 +243,7 @@ class GetOp(Operation):
         self.claimed = 0
 
     def hits_and_misses(self) -> tuple[int, int]:
+        # Hot path: `all` is much faster than `count`, which compares each value with None.
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
@@ -271,9 +287,15 @@ class StoreOp(Operation):
         ttl: float | None,
         expected: int = 0,
     ) -> None:
-        """Set up a write with one value and one byte of flags for each key.
+        """Describe a write of one or more keys.
 
-        For a compare-and-set, ``expected`` is the version that the entry must still have.
+        Args:
+            mode: The condition under which each key is written.
+            keys: The encoded keys.
+            datas: The serialized value for each key.
+            flags: One byte of flags for each key.
+            ttl: The seconds until the entries expire, or None for no expiry.
+            expected: For a compare-and-set, the version that the entry must still have.
         """
         self.mode = mode
         self.keys = keys
@@ -303,7 +325,9 @@ class FillOp(OnceStoreOp):
     is_fill = True
 
 
-class _FlagsOp(Operation):
+class _ExistingKeysOp(Operation):
+    """A write whose result, ``found``, says for each key whether it had an entry."""
+
     is_write = True
 
     def __init__(self, keys: Sequence[bytes]) -> None:
@@ -311,7 +335,7 @@ class _FlagsOp(Operation):
         self.found = [False] * len(keys)
 
 
-class DeleteOp(_FlagsOp):
+class DeleteOp(_ExistingKeysOp):
     """Deletes keys, only at ``version`` if that is given. ``found`` tells which were deleted."""
 
     name = "DELETE"
@@ -321,7 +345,7 @@ class DeleteOp(_FlagsOp):
         self.version = version
 
 
-class TouchOp(_FlagsOp):
+class TouchOp(_ExistingKeysOp):
     """Sets the TTL of keys."""
 
     name = "TOUCH"

@@ -1,4 +1,4 @@
-"""The options of a client, checked when it is created: from arguments, a URL or the environment."""
+"""Parses and validates a client's options, from arguments, a URL or environment variables."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DEFAULT_PORT = 7701
 DEFAULT_DISK_CACHE_SIZE = "16GiB"
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
-_ENVIRONMENT = {
+_ARGUMENT_BY_VARIABLE = {
     "TIERCLUSTER_CLUSTER": "nodes",
     "TIERCLUSTER_PROXY": "proxy",
     "TIERCLUSTER_NAMESPACE": "namespace",
@@ -102,9 +102,15 @@ def make_options(
     disk_cache: DiskCacheOptions | None = None,
     persist: bool | None = None,
 ) -> Options:
-    """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
+    """Validate the arguments of a client, and convert them to their internal form.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument has the wrong type.
+    """
     if on_error not in list(OnError):
         raise ValueError(f"on_error must be 'compute', 'raise' or 'miss', not {on_error!r}")
+
     return Options(
         store=store,
         namespace=encode_namespace(namespace),
@@ -121,17 +127,30 @@ def make_options(
 def disk_cache_options(
     directory: str | os.PathLike[str] | None, size: int | str
 ) -> DiskCacheOptions | None:
-    """Check the arguments ``disk_cache`` and ``disk_cache_size``; ValueError or TypeError."""
+    """Validate the arguments ``disk_cache`` and ``disk_cache_size`` of a client.
+
+    Returns:
+        The settings of the disk cache, or None if no directory was given.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument has the wrong type.
+    """
     size_bytes = size_argument("disk_cache_size", size)
     if directory is None:
         return None
+
     if not isinstance(directory, str | os.PathLike):
         raise TypeError(f"disk_cache must be the path of a directory, not {directory!r}")
-    if not (text := os.fsdecode(directory)) or "\0" in text:
-        raise ValueError(f"disk_cache must be the path of a directory, not {text!r}")
-    refuse_url(text, "disk_cache must be a directory on this machine")
-    given = text if text.startswith("~") else os.path.abspath(text)
-    return DiskCacheOptions(Path(os.path.realpath(os.path.expanduser(given))), size_bytes, given)
+    path = os.fsdecode(directory)
+    if not path or "\0" in path:
+        raise ValueError(f"disk_cache must be the path of a directory, not {path!r}")
+    refuse_url(path, "disk_cache must be a directory on this machine")
+
+    # A pickled copy of the client may run in another working directory, or as another user.
+    portable_path = path if path.startswith("~") else os.path.abspath(path)
+    real_path = Path(os.path.realpath(os.path.expanduser(portable_path)))
+    return DiskCacheOptions(directory=real_path, size_bytes=size_bytes, given=portable_path)
 
 
 def check_timeout(timeout: Duration) -> float:
@@ -144,9 +163,13 @@ def check_timeout(timeout: Duration) -> float:
     return float(timeout_s)
 
 
+def _parse_ttl(text: str) -> float | None:
+    return None if text.lower() in ("", "none") else parse_seconds(text)
+
+
 _PERSIST = {"true": True, "1": True, "false": False, "0": False, "none": None, "": None}
 _PARSERS: dict[str, Callable[[str], Any]] = {
-    "default_ttl": lambda text: None if text.lower() in ("", "none") else parse_seconds(text),
+    "default_ttl": _parse_ttl,
     "serializer": str,
     "timeout": parse_seconds,
     "on_error": str,
@@ -158,43 +181,48 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
 }
 
 
-def _parsed(name: str, text: str) -> Any:
+def _parse_option(name: str, text: str) -> Any:
+    """Convert the text of an option from a URL or an environment variable to the option's type."""
+    parse = _PARSERS.get(name, str)
     try:
-        return _PARSERS.get(name, str)(text)
+        return parse(text)
     except (ValueError, KeyError):
         raise ValueError(f"{name} cannot be {text!r}") from None
 
 
 def arguments_of_url(url: str) -> dict[str, Any]:
-    """Parse ``tier://h:p,h:p/namespace?timeout=0.2`` into the arguments of a client.
+    """Parse ``tier://host:port,host:port/namespace?timeout=0.2`` into the arguments of a client.
 
     Raises:
         ValueError: The URL has another scheme, or an unknown or invalid option.
     """
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
-        # The URL is not quoted: if it is another service's, it may contain a password.
+        # The message omits the URL: if it is another service's, it may contain a password.
         raise ValueError(f"not a cluster URL: expected {SCHEME}://HOST:PORT/NAMESPACE")
-    # urlsplit accepts one IPv6 address, but not a list of them.
-    place, _, query = rest.partition("?")
-    nodes, _, namespace = place.partition("/")
+
+    # We cannot use urlsplit, which accepts one IPv6 address but not a list of them.
+    location, _, query = rest.partition("?")
+    nodes, _, namespace = location.partition("/")
     arguments: dict[str, Any] = {"nodes": nodes or DEFAULT_NODES, "namespace": unquote(namespace)}
+
     for name, text in parse_qsl(query, keep_blank_values=True, strict_parsing=False):
         if name not in _PARSERS:
-            raise ValueError(
-                f"unknown option {name!r} in a URL; valid options: {', '.join(sorted(_PARSERS))}"
-            )
-        arguments[name] = _parsed(name, text)
+            valid_names = ", ".join(sorted(_PARSERS))
+            raise ValueError(f"unknown option {name!r} in a URL; valid options: {valid_names}")
+        arguments[name] = _parse_option(name, text)
     return arguments
 
 
 def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Read the arguments of a client from the ``TIERCLUSTER_*`` variables."""
-    arguments = {
-        name: _parsed(name, environment[variable])
-        for variable, name in _ENVIRONMENT.items()
-        if environment.get(variable)
-    }
-    if credentials := credentials_in(environment):
+    """Read the arguments of a client from the ``TIERCLUSTER_*`` variables that are not empty."""
+    arguments = {}
+    for variable, name in _ARGUMENT_BY_VARIABLE.items():
+        text = environment.get(variable)
+        if text:
+            arguments[name] = _parse_option(name, text)
+
+    credentials = credentials_in(environment)
+    if credentials:
         arguments["credentials"] = credentials
     return arguments

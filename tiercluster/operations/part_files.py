@@ -1,4 +1,7 @@
-"""A part as an immutable file: on a node's disk, or in a reader's ``disk_cache``.
+"""Reads and writes the files of large values, which have a checksum for each 1 MiB piece.
+
+Each file holds one part of a value. It is immutable, and lies on a node's disk or in a reader's
+``disk_cache``. Its layout is:
 
     the part's bytes | a checksum for each piece | `Part.pack` | the length of that
 
@@ -15,9 +18,10 @@ mappings valid. Everything here raises OSError.
 from __future__ import annotations
 
 import _thread
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import chain, islice, takewhile
+from itertools import islice
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
 
@@ -35,14 +39,16 @@ from .parts import Part, pieces
 CHECKSUM_BYTES = 8
 LENGTH_BYTES = 2
 # Linux may cache a write of 2 MiB as one huge page, which is mapped in a tenth of the time.
-WRITTEN_PIECES = 2
-MAX_GATHERED = 1024  # buffers in one system call
+PIECES_PER_WRITE = 2
+MAX_BUFFERS_PER_WRITE = 1024  # the limit of pwritev
 READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
 # How long a verification is trusted; later, another process may have reloaded the pages from disk.
 VERIFIED_S = 60.0
 MAX_VERIFIED = 1024  # files that are remembered
+_EXPIRED = 0.0  # a monotonic time that is always in the past
 
+# For each recently verified file, the monotonic time until which the verification is trusted.
 _verified_until: Recent[tuple[Part, Stamp], float] = Recent(MAX_VERIFIED)
 
 
@@ -66,54 +72,65 @@ class PartFile:
         self._part = part
         self.descriptor = descriptor
         self._seed = xxh3_64_intdigest(part.pack())
-        self._pieces = pieces(0, part.size_bytes)
+        self._piece_offsets = pieces(0, part.size_bytes)
 
     def allocate(self) -> None:
-        """Reserve the space of a new, empty file, and write its trailer.
+        """Reserve the disk space for a new, empty file, and write its trailer.
 
         Where the system supports it, a full disk is thereby noticed before any byte has been sent.
         """
         size_bytes = file_bytes(self._part)
-        description = self._part.pack()
         allocate(self.descriptor, 0, size_bytes)
+
+        description = self._part.pack()
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
     def write(self, start: int, buffers: Iterable[Piece]) -> None:
-        """Write the buffers at offset ``start``, with a checksum for each block of 1 MiB.
+        """Write the buffers at offset ``start``, and store a checksum for each piece of 1 MiB.
 
-        The buffers must add up to whole blocks. Only the file's last block may be shorter.
+        The buffers must add up to whole pieces. Only the file's last piece may be shorter.
         """
-        unwritten = divided(buffers, self._pieces.step)
-        while some := list(islice(unwritten, WRITTEN_PIECES)):
-            starts = pieces(start, self._part.size_bytes)
-            checksums = b"".join(map(self._checksum, starts, some))
-            _write_gathered(self.descriptor, list(chain.from_iterable(some)), start)
-            write_all(self.descriptor, checksums, self._checksum_at(start))
-            start += len(some) * starts.step
+        piece_bytes = self._piece_offsets.step
+        unwritten_pieces = regroup_buffers(buffers, piece_bytes)
+
+        while batch := list(islice(unwritten_pieces, PIECES_PER_WRITE)):
+            offsets = pieces(start, self._part.size_bytes)
+            checksums = [
+                self._compute_checksum(offset, piece)
+                for offset, piece in zip(offsets, batch, strict=False)
+            ]
+            views = [view for piece in batch for view in piece]
+
+            _write_views(self.descriptor, views, start)
+            write_all(self.descriptor, b"".join(checksums), self._checksum_offset(start))
+            start += len(batch) * piece_bytes
 
     def seal(self) -> None:
         """Make the file read-only: a write in place would change its readers' arrays."""
         system.fchmod(self.descriptor, 0o400)
 
-    def _checksum(self, start: int, piece: list[memoryview]) -> bytes:
+    def _compute_checksum(self, start: int, piece: list[memoryview]) -> bytes:
         checksum = xxh3_64(seed=self._seed ^ start)
         for view in piece:
             checksum.update(view)
         return checksum.digest()
 
     def read(self, start: int, piece: memoryview) -> None:
-        """Read the block of up to 1 MiB at offset ``start``; `DamagedFile` if it is corrupt.
+        """Read the piece at offset ``start`` into a buffer of exactly the piece's size.
 
-        The buffer ``piece`` must have exactly the block's size.
+        Raises:
+            DamagedFile: The file is too short, or the piece does not match its checksum.
         """
-        if system.preadv(self.descriptor, (piece,), start) < len(piece):
+        bytes_read = system.preadv(self.descriptor, (piece,), start)
+        if bytes_read < len(piece):
             raise DamagedFile(f"{self._part.name} was truncated")
-        checksum = system.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))
-        self._verify(start, piece, checksum)
+
+        checksum = system.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_offset(start))
+        self._verify_piece(start, piece, checksum)
 
     def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
-        """Map the part into memory, and verify its checksums.
+        """Map the file's data into memory, and verify its checksums unless that was just done.
 
         The view stays valid when the file is closed or unlinked, and holds no descriptor.
 
@@ -124,92 +141,126 @@ class PartFile:
         Raises:
             DamagedFile: The file is corrupt, unreadable, or of the wrong size.
         """
-        if (status := system.fstat(self.descriptor)).st_size != file_bytes(self._part):
+        status = system.fstat(self.descriptor)
+        if status.st_size != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
-        until = _verified_until.get((self._part, stamp_of(status))) or 0.0
-        stamp = stamp_of(status) if is_settled(status) else None
-        with suppress(OSError):  # a read-only file system still serves what it has
-            stamp = touch(self.descriptor) if touches else stamp
-        whole, was_in_memory, is_loaded = map_file(self.descriptor, status.st_size, is_writable)
-        if not is_loaded:
-            _read_through(self.descriptor, status.st_size)
-        if not was_in_memory or monotonic() >= until:
-            _verified_until.put((self._part, stamp_of(status)), 0.0)
-            self._verify_all(whole)
-            until = monotonic() + VERIFIED_S
-        if stamp:
-            _verified_until.put((self._part, stamp), until)
-        return whole[: self._part.size_bytes]
 
-    def _verify_all(self, whole: memoryview) -> None:
-        content = whole[: self._part.size_bytes]
-        size = self._pieces.step
+        # A stamp (inode, size and timestamps) changes whenever the file is written.
+        old_stamp = stamp_of(status)
+        trusted_until = _verified_until.get((self._part, old_stamp)) or _EXPIRED
+        new_stamp = self._take_reliable_stamp(status, touches=touches)
+
+        mapping, was_in_memory, is_loaded = map_file(self.descriptor, status.st_size, is_writable)
+        if not is_loaded:
+            _load_pages(self.descriptor, status.st_size)
+
+        # Pages that had to be read from the disk are not the ones that were verified earlier.
+        if not was_in_memory or monotonic() >= trusted_until:
+            _verified_until.put((self._part, old_stamp), _EXPIRED)  # in case verification fails
+            self._verify_all_pieces(mapping)
+            trusted_until = monotonic() + VERIFIED_S
+
+        if new_stamp is not None:
+            _verified_until.put((self._part, new_stamp), trusted_until)
+        return mapping[: self._part.size_bytes]
+
+    def _take_reliable_stamp(self, status: os.stat_result, *, touches: bool) -> Stamp | None:
+        """Return the file's inode, size and timestamps, if any later write is sure to change them.
+
+        The result is None if a write within the same clock tick could go unnoticed. With
+        ``touches``, the file's modification time is first set to now.
+        """
+        stamp = stamp_of(status) if is_settled(status) else None
+        if touches:
+            with suppress(OSError):  # A read-only file system can still serve its files.
+                stamp = touch(self.descriptor)
+        return stamp
+
+    def _verify_all_pieces(self, mapping: memoryview) -> None:
+        """Raise DamagedFile unless each piece of the mapped file matches its checksum."""
+        content = mapping[: self._part.size_bytes]
+        piece_bytes = self._piece_offsets.step
 
         def verify(start: int) -> None:
-            at = self._checksum_at(start)
-            self._verify(start, content[start : start + size], whole[at : at + CHECKSUM_BYTES])
+            piece = content[start : start + piece_bytes]
+            checksum_offset = self._checksum_offset(start)
+            checksum = mapping[checksum_offset : checksum_offset + CHECKSUM_BYTES]
+            self._verify_piece(start, piece, checksum)
 
-        _from_both_ends(verify, self._pieces)
+        _verify_from_both_ends(verify, self._piece_offsets)
 
-    def _checksum_at(self, start: int) -> int:
-        return self._part.size_bytes + CHECKSUM_BYTES * self._pieces.index(start)
+    def _checksum_offset(self, start: int) -> int:
+        """Return where in the file the checksum of the piece at offset ``start`` is stored."""
+        return self._part.size_bytes + CHECKSUM_BYTES * self._piece_offsets.index(start)
 
-    def _verify(self, start: int, piece: memoryview, checksum: bytes | memoryview) -> None:
+    def _verify_piece(self, start: int, piece: memoryview, checksum: bytes | memoryview) -> None:
         if xxh3_64_digest(piece, self._seed ^ start) != checksum:
             raise DamagedFile(f"{self._part.name} is corrupt")
 
 
-def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
-    """Verify all pieces, with a second thread that works backwards if the file is large.
+def _verify_from_both_ends(verify: Callable[[int], None], offsets: range) -> None:
+    """Call ``verify`` for each offset. For a large file, a second thread helps from the far end.
 
     One core cannot read as fast as memory delivers. The caller never waits for the second thread:
-    if damage stops that thread, the caller reaches the same piece and raises.
+    if that thread stops at a damaged piece, the caller reaches the same piece and raises.
     """
-    verified = set[int]()
+    verified_offsets = set[int]()
 
-    def until_they_meet(order: range) -> None:
-        for start in takewhile(lambda start: start not in verified, order):
-            verify(start)
-            verified.add(start)
+    def verify_until_threads_meet(ordered_offsets: range) -> None:
+        for offset in ordered_offsets:
+            if offset in verified_offsets:
+                break
+            verify(offset)
+            verified_offsets.add(offset)
 
-    def from_the_end() -> None:
+    def verify_backwards() -> None:
         with suppress(DamagedFile):
-            until_they_meet(starts[::-1])
+            verify_until_threads_meet(offsets[::-1])
 
-    if len(starts) * starts.step >= MIN_TWO_THREADS_BYTES:
-        with suppress(RuntimeError):  # the process may have no more threads, or is exiting
-            _thread.start_new_thread(from_the_end, ())  # `Thread.start` would wait for it
-    until_they_meet(starts)
+    size_bytes = len(offsets) * offsets.step
+    if size_bytes >= MIN_TWO_THREADS_BYTES:
+        with suppress(RuntimeError):  # The process may be out of threads, or exiting.
+            # Unlike `Thread.start`, this does not wait until the new thread is running.
+            _thread.start_new_thread(verify_backwards, ())
+
+    verify_until_threads_meet(offsets)
 
 
-def divided(buffers: Iterable[Piece], size_bytes: int) -> Iterator[list[memoryview]]:
+def regroup_buffers(buffers: Iterable[Piece], size_bytes: int) -> Iterator[list[memoryview]]:
     """Regroup buffers into lists of views of ``size_bytes`` in total, without copying.
 
-    The last list may be smaller.
+    The last group may be smaller. With a size of 4, the buffers ``abc`` and ``defgh`` become the
+    groups ``[abc, d]`` and ``[efgh]``.
     """
-    group = list[memoryview]()
-    room = size_bytes
+    group: list[memoryview] = []
+    missing_bytes = size_bytes  # to complete the group
+
     for buffer in buffers:
-        rest = view_of(buffer)
-        while len(rest) >= room:
-            yield [*group, rest[:room]]
+        remainder = view_of(buffer)
+        while len(remainder) >= missing_bytes:
+            group.append(remainder[:missing_bytes])
+            yield group
+            remainder = remainder[missing_bytes:]
             group = []
-            rest = rest[room:]
-            room = size_bytes
-        if rest:
-            group.append(rest)
-            room -= len(rest)
+            missing_bytes = size_bytes
+
+        if remainder:
+            group.append(remainder)
+            missing_bytes -= len(remainder)
+
     if group:
         yield group
 
 
-def _write_gathered(descriptor: int, views: list[memoryview], at: int) -> None:
-    written = system.pwritev(descriptor, views[:MAX_GATHERED], at)
-    if written < sum(map(len, views)):
-        write_all(descriptor, b"".join(views)[written:], at + written)
+def _write_views(descriptor: int, views: list[memoryview], offset: int) -> None:
+    """Write the views one after another at ``offset``, with a single system call if possible."""
+    bytes_written = system.pwritev(descriptor, views[:MAX_BUFFERS_PER_WRITE], offset)
+    if bytes_written < sum(len(view) for view in views):
+        remainder = b"".join(views)[bytes_written:]
+        write_all(descriptor, remainder, offset + bytes_written)
 
 
-def _read_through(descriptor: int, size_bytes: int) -> None:
+def _load_pages(descriptor: int, size_bytes: int) -> None:
     """Load the file's pages, so that a bad sector is an error here and not a SIGBUS later."""
     try:
         for offset in range(0, size_bytes, READ_BYTES):

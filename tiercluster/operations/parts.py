@@ -1,4 +1,4 @@
-"""The form of a large value: a manifest under its key, and immutable parts on the nodes' disks.
+"""The format of a large value: immutable files (parts), and a manifest that describes them.
 
     the user's key    an entry: envelope | flags of the value | size | bytes in a part | id
     part 0, 1, ...    files (`part_files.py`); each belongs to a slot, by its id and number
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from struct import Struct
-from struct import error as StructError
 from typing import NamedTuple
 
 from tiercluster.errors import SerializationError
@@ -62,15 +61,16 @@ class Part(NamedTuple):
         return f"{self.id.hex()}-{self.number}{SUFFIX}"
 
     def pack(self) -> bytes:
-        return _PART.pack(*self[:-1]) + self.key
+        return _PART.pack(self.id, self.number, self.offset, self.size_bytes) + self.key
 
     def has_range(self, start: int, end: int) -> bool:
-        """Return whether this byte range is within the file, and aligned to blocks of 1 MiB.
+        """Return whether this byte range is within the file, and consists of whole 1 MiB pieces.
 
-        The range may also end at the end of the file.
+        The last piece of the file may be shorter.
         """
-        is_aligned = not start % PIECE_BYTES and (end == self.size_bytes or not end % PIECE_BYTES)
-        return is_aligned and 0 <= start <= end <= self.size_bytes
+        is_start_aligned = start % PIECE_BYTES == 0
+        is_end_aligned = end % PIECE_BYTES == 0 or end == self.size_bytes
+        return is_start_aligned and is_end_aligned and 0 <= start <= end <= self.size_bytes
 
 
 class Manifest(NamedTuple):
@@ -89,13 +89,15 @@ class Manifest(NamedTuple):
     @property
     def numbers(self) -> range:
         """The indices of the value's parts, from 0."""
-        return range(-(-self.size_bytes // self.part_bytes))
+        part_count = (self.size_bytes + self.part_bytes - 1) // self.part_bytes  # rounded up
+        return range(part_count)
 
     def is_inlined(self, inline_bytes: int) -> bool:
         """Return whether a read with this `GetOp.inline_bytes` asks for the value itself."""
         return self.size_bytes <= min(self.part_bytes, inline_bytes)
 
     def part(self, encoded_key: bytes, number: int) -> Part:
+        """Describe the part with this number, of the value that is stored under this key."""
         offset = number * self.part_bytes
         size_bytes = min(self.part_bytes, self.size_bytes - offset)
         return Part(self.id, number, offset, size_bytes, encoded_key)
@@ -105,47 +107,67 @@ class Manifest(NamedTuple):
 
 
 def read_manifest(data: bytes | memoryview) -> Manifest:
-    """Parse a packed manifest. Raise SerializationError if the bytes are invalid."""
+    """Parse the result of `Manifest.pack`. Raise SerializationError if the bytes are invalid."""
     if len(data) == _MANIFEST.size:
-        manifest = Manifest(*_MANIFEST.unpack(data))
+        manifest = Manifest._make(_MANIFEST.unpack(data))
         max_bytes = min(MAX_BYTES, MAX_PARTS * manifest.part_bytes)
-        if 0 < manifest.size_bytes <= max_bytes and not manifest.part_bytes % PIECE_BYTES:
+        has_valid_size = 0 < manifest.size_bytes <= max_bytes
+        has_whole_pieces = manifest.part_bytes % PIECE_BYTES == 0
+        if has_valid_size and has_whole_pieces:
             return manifest
+
     raise SerializationError("stored bytes are not a valid manifest")
 
 
 def manifest_in(data: bytes, flags: int) -> Manifest | None:
-    """Return the description of a large value's files from its entry; None for other entries.
+    """Return the manifest in a large value's entry, or None for any other or a corrupt entry.
 
-    ``data`` may also be just the entry's leading metadata (`head_of`).
+    ``data`` may be the whole entry, or just its leading metadata (`head_of`).
     """
     try:
-        return read_manifest(unseal(data).data) if is_manifest(data, flags) else None
+        if not is_manifest(data, flags):
+            return None
+        return read_manifest(unseal(data).data)
     except SerializationError:
         return None
 
 
 def value_size(head: bytes, entry_bytes: int) -> int:
-    """Return a value's size from its entry's leading metadata and total size; 0 if unknown.
+    """Return the size of a stored value without its metadata, or 0 if that is unknown.
 
     For a large value, this is the size of the data in its files.
+
+    Args:
+        head: The metadata at the start of the value's entry. Empty if the entry has none.
+        entry_bytes: The size of the whole entry.
     """
     if not head:
         return entry_bytes
+
     manifest = manifest_in(head, ENVELOPE)
-    return manifest.size_bytes if manifest else inner_size(head, entry_bytes)
+    if manifest is not None:
+        return manifest.size_bytes
+    return inner_size(head, entry_bytes)
 
 
 def read_part(data: bytes) -> Part:
     """Parse the result of `Part.pack`. Raise SerializationError if the bytes are invalid."""
-    try:
-        part = Part._make((*_PART.unpack_from(data), key := data[_PART.size :]))
-        has_key = key[0] <= MAX_USER_NAMESPACE_BYTES and 0 < len(key) - 1 - key[0] <= MAX_KEY_BYTES
-    except (StructError, IndexError):
-        has_key = False
-    if not has_key or not 0 < part.size_bytes <= MAX_BYTES - part.offset:
-        raise SerializationError("not a valid description of a part")
-    return part
+    key = data[_PART.size :]  # The key follows the fields of fixed size.
+    if _is_valid_user_key(key):
+        id, number, offset, size_bytes = _PART.unpack_from(data)
+        if size_bytes > 0 and offset + size_bytes <= MAX_BYTES:
+            return Part(id, number, offset, size_bytes, key)
+
+    raise SerializationError("not a valid description of a part")
+
+
+def _is_valid_user_key(encoded_key: bytes) -> bool:
+    """Return whether the bytes are a length, a namespace of that length, and a non-empty key."""
+    if not encoded_key:
+        return False
+    namespace_bytes = encoded_key[0]
+    key_bytes = len(encoded_key) - 1 - namespace_bytes
+    return namespace_bytes <= MAX_USER_NAMESPACE_BYTES and 0 < key_bytes <= MAX_KEY_BYTES
 
 
 def value_id(encoded_key: bytes, random: bytes) -> bytes:
@@ -154,13 +176,15 @@ def value_id(encoded_key: bytes, random: bytes) -> bytes:
     One half comes from ``random``, and the other is a hash of that half and the key. So a node can
     tell that a writer has not taken the id of another key's value.
     """
-    half = random[: ID_BYTES // 2]
-    return half + blake2b(half + encoded_key, digest_size=ID_BYTES // 2).digest()
+    random_half = random[: ID_BYTES // 2]
+    hashed_half = blake2b(random_half + encoded_key, digest_size=ID_BYTES // 2).digest()
+    return random_half + hashed_half
 
 
 def lease_key(id: bytes, encoded_key: bytes) -> bytes:
     """Return the key of the expiring entry that keeps an unfinished upload's files from cleanup."""
-    return PREFIX + (scope_prefix(namespace_of(encoded_key)) + id.hex()).encode()
+    scope = scope_prefix(namespace_of(encoded_key))
+    return PREFIX + (scope + id.hex()).encode()
 
 
 def pieces(start: int, end: int) -> range:
@@ -169,6 +193,7 @@ def pieces(start: int, end: int) -> range:
 
 
 def bytes_of(piece_count: int) -> int:
+    """Return the size of this many 1 MiB pieces."""
     return piece_count * PIECE_BYTES
 
 

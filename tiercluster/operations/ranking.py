@@ -1,4 +1,6 @@
-"""One ranking for all that a full disk keeps by its worth: rows of the ledger, and large values.
+"""The order in which a full disk evicts values: those that save the least computing time go first.
+
+Small persistent values (the rows of the ledger) and large values share one ranking.
 
     written --> newcomer --a fifth of the disk was written after it--> by priority --> evicted
 
@@ -8,14 +10,14 @@ with Greedy-Dual-Size-Frequency Caching Policy. HP Labs, 1998):
     priority = clock at the last use + (1 + hits) * seconds to compute / bytes
 
 The clock rises to the priority of each victim, so a value that is no longer read falls behind.
-Newcomers go only when nothing else is left, the oldest first. Without that, a disk that is full of
-costly values would evict each cheap one before its first read.
+Newcomers (recently written values) go only when nothing else is left, the oldest first. Otherwise
+a disk that is full of costly values would evict each cheap one before its first read.
 
-The clock does not pass the newcomer that needs the room, which by its priority should have gone:
+The clock never rises above the priority of the newcomer that needs the room. Otherwise:
 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
 2. The next cheap values rank as high as those, and evict another. And so on.
 
-The token of a tag ranks above all values, because nothing tells which of them name it. But a token
+The token of a tag ranks above all values, because we cannot tell which depend on it. But a token
 that was not used while new ones filled a quarter of the disk ranks below all, until its next use.
 
 See docs/design/eviction.md.
@@ -35,7 +37,8 @@ TOKENS_SHARE = 4  # an unused token lasts until new tokens have filled 1 / TOKEN
 TOKEN_ROW_BYTES = 200  # the assumed size of a token on disk
 # An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
 # function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
-HUGE_SHARE = WORTH_FACTOR = 8
+HUGE_SHARE = 8
+WORTH_FACTOR = 8
 PRECIOUS_S = 0.5  # a valuable value that took so long is *precious*: no extra copy displaces it
 BANDS_AN_OCTAVE = 2  # a band is a step on the logarithmic scale of worth; two steps double it
 MUCH_LESS = 2 * BANDS_AN_OCTAVE  # bands: about a quarter of the worth
@@ -72,7 +75,9 @@ def band_of(cost: float, hits: int) -> int:
         cost: The computing time, in seconds per byte.
         hits: How often the value was read.
     """
-    return int(BANDS_AN_OCTAVE * log2((1 + min(hits, MAX_HITS)) * (1 + cost / BASE_COST)))
+    uses = 1 + min(hits, MAX_HITS)
+    relative_cost = 1 + cost / BASE_COST
+    return int(BANDS_AN_OCTAVE * log2(uses * relative_cost))
 
 
 def is_valuable(band: int) -> bool:
@@ -90,13 +95,18 @@ def highest_lesser(band: int) -> int:
     replica may evict values that save about a quarter as much, or less. If it is slow to compute or
     often read, it may also evict any value that is neither.
     """
-    return max(band - MUCH_LESS, MUCH_LESS - 1) if is_valuable(band) else band - MUCH_LESS
+    much_lower_band = band - MUCH_LESS
+    if not is_valuable(band):
+        return much_lower_band
+
+    highest_cheap_band = MUCH_LESS - 1
+    return max(much_lower_band, highest_cheap_band)
 
 
 def gain_of(cost: float, hits: int, draw: float) -> float:
-    """Return the amount that a write or read adds to the base of a value's eviction priority.
+    """Return how much a value's cost and popularity add to its priority for staying on disk.
 
-    The base is GreedyDual's clock, which rises with each eviction. Higher priorities stay longer.
+    This is the term ``uses * cost / size`` of the Greedy-Dual-Size-Frequency algorithm.
 
     Args:
         cost: The computing time, in seconds per byte.
@@ -105,7 +115,8 @@ def gain_of(cost: float, hits: int, draw: float) -> float:
     """
     # The write counts as 0.5 to 1.5 uses. With exactly one, values of equal cost would leave in the
     # order in which they came, and a loop over slightly more than the disk holds would never hit.
-    return (0.5 + draw + min(hits, MAX_HITS)) * (cost + BASE_COST)
+    uses = 0.5 + draw + min(hits, MAX_HITS)
+    return uses * (cost + BASE_COST)
 
 
 def counted_bytes(value_bytes: int, limit_bytes: int) -> int:
@@ -114,7 +125,8 @@ def counted_bytes(value_bytes: int, limit_bytes: int) -> int:
     The most recently written fifth of the disk is evicted last. Without the cap, a value of that
     size would lose this protection at the very next write.
     """
-    return min(value_bytes, limit_bytes // NEWCOMERS_SHARE * 7 // 8)
+    protected_bytes = limit_bytes // NEWCOMERS_SHARE
+    return min(value_bytes, protected_bytes * 7 // 8)
 
 
 def kept_tokens(limit_bytes: int) -> int:
@@ -138,7 +150,8 @@ class Tally:
     def __init__(self) -> None:
         self._by_band = Counter[int]()
         self.precious = Counter[int]()
-        self.total = self.valuable = 0
+        self.total = 0
+        self.valuable = 0
 
     def add(self, band: int, size_bytes: int) -> None:
         self._by_band[band] += size_bytes
@@ -196,7 +209,9 @@ class Ranking:
         self.lowest_row = rank
 
     def stamp(self, size_bytes: int, value_bytes: int, limit_bytes: int) -> int:
-        """Count a write, and return the position of its value among all bytes ever written.
+        """Count a write, and return where its value begins among all bytes ever written.
+
+        That position tells later whether the value is recent enough to be protected from eviction.
 
         Args:
             size_bytes: The size of this write.
@@ -204,7 +219,8 @@ class Ranking:
             limit_bytes: The capacity of the disk.
         """
         self.written += size_bytes
-        return max(self.written - counted_bytes(value_bytes, limit_bytes), 0) + 1
+        value_start = max(self.written - counted_bytes(value_bytes, limit_bytes), 0)
+        return value_start + 1  # Positions begin at 1, because 0 marks a value as not recent.
 
     def oldest_newcomer(self, limit_bytes: int, more_bytes: int = 0) -> int:
         """Return the write position from which values count as recent, and are evicted last.

@@ -1,8 +1,8 @@
-"""Selectors, which say what a delete of many keys removes, without naming any key.
+"""Selectors, which describe the keys of a bulk delete by a prefix and an optional glob.
 
 Messages, marks and logs carry a selector as bytes, in one of two forms:
 
-    an encoded prefix                                            all keys that begin with it
+    an encoded prefix                                              all keys that begin with it
     0xFF, three sizes, glob, separators, excluded, encoded prefix  only some; see `Selection`
 
 No encoded prefix begins with 0xFF, because no namespace is that long.
@@ -14,7 +14,6 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import accumulate, pairwise
 from typing import Final
 
 from tiercluster.errors import InvalidKey
@@ -30,11 +29,11 @@ from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 
 from .globs import compile_glob
 
-MAX_FILTER_BYTES: Final = 255  # of a selector, apart from its prefix and its head
+MAX_FILTER_BYTES: Final = 255  # for the glob, the separators and the excluded key together
 MAX_DECODED: Final = 2048  # selectors that are remembered
 
-_FILTERED: Final = b"\xff"
-_HEAD_BYTES: Final = 4
+_FILTERED: Final = b"\xff"  # the first byte of a selector that is more than a prefix
+_HEAD_BYTES: Final = 4  # that byte, and the three sizes
 
 MAX_SELECTOR_BYTES: Final = _HEAD_BYTES + MAX_FILTER_BYTES + 1 + MAX_NAMESPACE_BYTES + MAX_KEY_BYTES
 
@@ -48,7 +47,7 @@ class Selection:
             those of locks and upload leases, on which running programs rely.
         glob: What the rest of a key must match.
         separators: The characters that a star in the glob does not match.
-        excluded: The rest of one key that is not selected, if any.
+        excluded: One key that is not selected, without the prefix. Empty if there is none.
     """
 
     prefix: bytes
@@ -66,23 +65,31 @@ class Selection:
         return len(encode_text(self.glob + self.separators + self.excluded)) > MAX_FILTER_BYTES
 
     def encode(self) -> bytes:
-        """Return the selector; InvalidKey if it is too long."""
+        """Return this selection as bytes, for messages and logs.
+
+        Raises:
+            InvalidKey: The glob is too long.
+        """
         if self.is_prefix:
             return self.prefix
         if self.is_too_long:
             raise InvalidKey(
                 f"a pattern to delete has at most {MAX_FILTER_BYTES} bytes from its first wildcard"
             )
-        texts = [*map(encode_text, (self.glob, self.separators, self.excluded))]
-        return b"".join((_FILTERED, bytes(map(len, texts)), *texts, self.prefix))
+
+        fields = [encode_text(text) for text in (self.glob, self.separators, self.excluded)]
+        sizes = bytes(len(field) for field in fields)
+        return _FILTERED + sizes + b"".join(fields) + self.prefix
 
     def has(self, key: bytes) -> bool:
         """Return whether an encoded key is selected."""
         if not self.prefix:
-            return key.startswith(b"\0") or not key.startswith((LOCKS_MARK, UPLOADS), 1)
-        return key.startswith(self.prefix) and (self.is_prefix or self._has_rest(key))
+            return not _is_lock_or_upload_lease(key)
+        if not key.startswith(self.prefix):
+            return False
+        return self.is_prefix or self._matches_after_prefix(key)
 
-    def _has_rest(self, key: bytes) -> bool:
+    def _matches_after_prefix(self, key: bytes) -> bool:
         rest = decode_text(key[len(self.prefix) :])
         if self.excluded and rest == self.excluded:
             return False
@@ -93,8 +100,14 @@ class Selection:
         return compile_glob(self.glob, self.separators)
 
     def counts(self, key: bytes) -> bool:
-        """Return whether a deleted key is counted: of all namespaces, only the users' are."""
+        """Return whether to count a deleted key. Clearing everything counts no internal keys."""
         return bool(self.prefix) or not is_internal(key)
+
+
+def _is_lock_or_upload_lease(key: bytes) -> bool:
+    # An encoded key begins with the length of its namespace, and then the namespace.
+    has_namespace = not key.startswith(b"\0")
+    return has_namespace and key.startswith((LOCKS_MARK, UPLOADS), 1)
 
 
 EVERYTHING: Final = Selection(b"").encode()
@@ -120,12 +133,20 @@ class KeyPattern:
 
 @lru_cache(MAX_DECODED)
 def selection_of(selector: bytes) -> Selection:
-    """Decode a selector. Any bytes give a result, so check the prefix of untrusted ones."""
+    """Decode the result of `Selection.encode`.
+
+    This accepts any bytes, so the caller must validate the prefix of an untrusted selector.
+    """
     if not selector.startswith(_FILTERED):
-        return Selection(selector)
-    ends = [*accumulate(selector[1:_HEAD_BYTES], initial=_HEAD_BYTES)]
-    texts = [decode_text(selector[start:end]) for start, end in pairwise(ends)]
-    return Selection(selector[ends[-1] :], *texts)
+        return Selection(prefix=selector)
+
+    # The head has the sizes of the glob, the separators and the excluded key. The prefix is last.
+    fields = []
+    offset = _HEAD_BYTES
+    for size in selector[1:_HEAD_BYTES]:
+        fields.append(decode_text(selector[offset : offset + size]))
+        offset += size
+    return Selection(selector[offset:], *fields)
 
 
 def prefix_of(selector: bytes) -> bytes:

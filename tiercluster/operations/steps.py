@@ -1,10 +1,10 @@
-"""The steps of a procedure: an operation to carry out, a pause, or a function to call.
+"""Runs procedures: generators that yield their I/O as steps, so sync and async code can share them.
 
-A procedure is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
-`AsyncClient` run the same ones.
+A step is an operation to carry out, a pause, or a function to call. The procedure is sent each
+step's answer, or has its error thrown in, and finally returns a result.
 
 `intercepted`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``, which
-no helper could contain. `with_deadline` repeats the first, to spare plain requests a generator.
+no helper could contain. `with_deadline` repeats the first, to save each request a generator.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class ChannelWork(FileWork):
 
 
 class Just(NamedTuple):
-    """Wraps a value that was found, because it may be None."""
+    """Wraps a cached value, so that a cached None can be told from a miss."""
 
     value: Any
 
@@ -68,7 +68,11 @@ Resume = Callable[[Any], Any]  # sends or throws something into a procedure, and
 def intercepted(
     procedure: Procedure[T], kind: type[S], replace: Callable[[S], Procedure[Any]]
 ) -> Procedure[T]:
-    """Run a generator of I/O steps, running ``replace(step)`` instead of each step of ``kind``."""
+    """Delegate to a generator like ``yield from``, but intercept its steps of the type ``kind``.
+
+    For each such step, the generator ``replace(step)`` runs instead. Its result or error is passed
+    to ``procedure`` as the outcome of the step.
+    """
     try:
         step = next(procedure)
         while True:
@@ -85,7 +89,8 @@ def intercepted(
         result: T = stop.value
         return result
     except BaseException:
-        procedure.close()  # a signal handler may have raised between two steps
+        # If a signal handler has raised between two steps, the procedure has yet to clean up.
+        procedure.close()
         raise
 
 
@@ -99,7 +104,7 @@ def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
 
 
 def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
-    """Run a procedure with one deadline for all its operations.
+    """Delegate to a procedure like ``yield from``, and give all its operations the same deadline.
 
     A slow link postpones the deadline. It is lifted once the transfer of a large value begins,
     which may go on for as long as it makes progress.
@@ -112,32 +117,39 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
         step = next(procedure)
         while True:
             if isinstance(step, Operation):
-                until = inf if step.is_transfer else until
-                step.until = step.until if until is None else min(step.until, until)
-            elif isinstance(step, FileWork):
+                if step.is_transfer:
+                    until = inf
+                elif until is not None:
+                    step.until = min(step.until, until)
+            elif isinstance(step, FileWork):  # This also belongs to a transfer.
                 until = inf
+
             try:
                 answer = yield step
             except BaseException as error:  # noqa: BLE001 - the procedure handles it
-                until = _shared(until, step)
+                until = _deadline_after(step, until)
                 step = procedure.throw(error)
             else:
-                until = _shared(until, step)
+                until = _deadline_after(step, until)
                 step = procedure.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result
 
 
-def _shared(until: float | None, done: Step) -> float | None:
-    """Return the deadline for a call's remaining operations, after the step ``done``.
+def _deadline_after(finished_step: Step, until: float | None) -> float | None:
+    """Return the deadline for the remaining operations of a call, after one step has finished.
 
-    If ``until`` is None, the first operation's deadline is adopted. Otherwise ``until`` is
-    postponed by the time that a slow link has added to ``done``.
+    Args:
+        finished_step: The step that was just carried out.
+        until: The deadline so far, or None if the call has not sent an operation before.
     """
-    if not isinstance(done, Operation):
+    if not isinstance(finished_step, Operation):
         return until
-    return done.until if until is None else until + done.waived_s
+    if until is None:
+        return finished_step.until
+    # The time that was lost to a slow link does not count towards the timeout.
+    return until + finished_step.waived_s
 
 
 def run(
@@ -148,9 +160,11 @@ def run(
 ) -> T:
     """Drive a generator of I/O steps in this thread, and return its result.
 
-    ``carry_out`` performs each step, whose answer or error is sent back into the generator. A step
-    of exactly the type ``stops_at`` is returned instead, for the caller to perform and to
-    ``resume`` with its answer.
+    Args:
+        procedure: The generator.
+        carry_out: Performs one step. Its result is sent into the generator, or its error thrown in.
+        resume: Advances the generator to its next step. Pass this to continue a stopped run.
+        stops_at: Stop at a step of exactly this type, and return it for the caller to perform.
     """
     try:
         step = resume(procedure)
@@ -166,9 +180,11 @@ def run(
         return result
     except BaseException as error:
         if inspect.getgeneratorstate(procedure) == inspect.GEN_CLOSED:
-            raise
-        # A signal handler has raised it between two steps.
-        return run(procedure, carry_out, methodcaller("throw", error), stops_at)
+            raise  # The procedure itself has raised the error.
+
+        # A signal handler has raised the error between two steps. Throw it into the procedure,
+        # whose cleanup may need further steps.
+        return run(procedure, carry_out, resume=methodcaller("throw", error), stops_at=stops_at)
     return cast(T, step)
 
 
@@ -178,18 +194,25 @@ async def run_async(
     resume: Resume = next,
     stops_at: type | None = None,
 ) -> T:
-    """Drive a generator of I/O steps like `run`, but await ``carry_out`` for each step.
+    """Drive a generator of I/O steps on an event loop, and return its result.
 
-    After a cancellation this raises CancelledError, however the procedure's cleanup ends.
+    After a cancellation this raises CancelledError, even if the generator's cleanup swallows it.
+
+    Args:
+        procedure: The generator.
+        carry_out: Performs one step. Its result is sent into the generator, or its error thrown in.
+        resume: Advances the generator to its next step. Pass this to continue a stopped run.
+        stops_at: Stop at a step of exactly this type, and return it for the caller to perform.
     """
-    cancelled = None
+    cancellation = None
     try:
         step = resume(procedure)
         while step.__class__ is not stops_at:
             try:
                 answer = await carry_out(step)
             except BaseException as error:  # noqa: BLE001 - procedures clean up and re-raise it
-                cancelled = cancelled if isinstance(error, Exception) else error
+                if not isinstance(error, Exception):  # such as CancelledError
+                    cancellation = error
                 step = procedure.throw(error)
             else:
                 step = procedure.send(answer)
@@ -197,9 +220,9 @@ async def run_async(
         result: T = stop.value
         return result
     finally:
-        if cancelled is not None:
+        if cancellation is not None:
             try:
-                raise cancelled
+                raise cancellation
             finally:
-                del cancelled  # its traceback holds this frame: a cycle, with the arguments in it
+                del cancellation  # Break the reference cycle between its traceback and this frame.
     return cast(T, step)

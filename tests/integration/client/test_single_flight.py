@@ -183,11 +183,11 @@ INTERRUPTED_AS_THE_LOCK_IS_GRANTED = """
 import contextlib, sys, tiercluster
 from tiercluster.calls.locks import CacheLock
 
-def interrupted(hold, ttl_s, add=CacheLock._add):
+def interrupted(hold, ttl_s, add=CacheLock._store_if_free):
     yield from add(hold, ttl_s)
     raise KeyboardInterrupt
 
-CacheLock._add = interrupted
+CacheLock._store_if_free = interrupted
 cache = tiercluster.local(sys.argv[1])
 with contextlib.suppress(KeyboardInterrupt):
     cache.get_or_set("key", list, lock=3600)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, BulkDelete, Unconfirmed
+from tiercluster.calls.unconfirmed import MAX_BULK_DELETES, MAX_KEYS, BulkDelete, Unconfirmed
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
@@ -64,9 +64,9 @@ def test_the_delete_before_a_write_is_as_hurried_as_the_write() -> None:
 def test_prefixes_and_patterns_have_a_limit_of_their_own() -> None:
     memory = WithPending()
     sweep = BulkDelete(lambda _: False, lambda: memory.api.delete("k", None))
-    for name in range(MAX_SWEEPS):
+    for name in range(MAX_BULK_DELETES):
         memory.unconfirmed.add_pending_bulk_delete(AWAY, name, sweep)
-    with pytest.raises(Unavailable, match=f"at most {MAX_SWEEPS} prefixes"):
+    with pytest.raises(Unavailable, match=f"at most {MAX_BULK_DELETES} prefixes"):
         memory.unconfirmed.add_pending_bulk_delete(AWAY, "one more", sweep)
 
 

@@ -15,7 +15,7 @@ from tests.harness.cluster import wait_until
 from tiercluster.embedded import directory, engine, markers
 from tiercluster.embedded.markers import MARKER_EXPIRY_S, ProcessIdentity
 from tiercluster.errors import Unavailable
-from tiercluster.operations.local_directory import SPARE_PARENT, LocalDirectory, default_parent
+from tiercluster.operations.local_directory import FALLBACK_PARENT, LocalDirectory, default_parent
 from tiercluster.platforms.cgroups import MemoryLimit
 from tiercluster.platforms.hashing_process import opened_table
 
@@ -111,7 +111,7 @@ def test_a_user_without_a_home_gets_the_spare_directory(monkeypatch: pytest.Monk
 
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
     monkeypatch.setattr(platformdirs, "user_cache_dir", fail)
-    assert default_parent() == SPARE_PARENT
+    assert default_parent() == FALLBACK_PARENT
 
 
 def test_a_cache_on_a_tmpfs_keeps_to_its_share_of_the_memory_limit(

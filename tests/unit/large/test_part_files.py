@@ -141,7 +141,7 @@ def test_the_space_is_allocated_first_if_the_file_system_can(
 def test_several_pieces_are_written_at_once_even_if_a_write_is_short(
     descriptor: int, gathered: int
 ) -> None:
-    with small_parts(PIECE, (part_files, "MAX_GATHERED", gathered)):
+    with small_parts(PIECE, (part_files, "MAX_BUFFERS_PER_WRITE", gathered)):
         (file := PartFile(PART, descriptor)).allocate()
         file.write(0, [CONTENT[at : at + 7] for at in range(0, len(CONTENT), 7)])
         assert read(file) == CONTENT
@@ -156,7 +156,7 @@ def test_a_verification_is_repeated_unless_the_pages_are_the_same(
     monkeypatch.setattr(part_files, "_verified_until", remembered := Recent(2))
     os.utime(file.descriptor, (1, 1))
     file.map(False, touches=touches)
-    monkeypatch.setattr(part_files, "_from_both_ends", verify := Mock())
+    monkeypatch.setattr(part_files, "_verify_from_both_ends", verify := Mock())
     if since == "a write":
         os.pwrite(file.descriptor, b"x", 0)
     elif since == "a minute":

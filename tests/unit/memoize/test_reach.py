@@ -313,7 +313,7 @@ def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
 ) -> None:
     delete = create_autospec(ClusterStore.delete_selected, side_effect=ClusterStore.delete_selected)
     monkeypatch.setattr(ClusterStore, "delete_selected", delete)
-    monkeypatch.setattr(unconfirmed, "MAX_SWEEPS", 0)
+    monkeypatch.setattr(unconfirmed, "MAX_BULK_DELETES", 0)
     monkeypatch.setattr(unconfirmed, "MAX_KEYS", 2)
     with Client(served.address, namespace="away", timeout=30, on_error="miss") as client:
         drawn = client.cached(lambda x: os.urandom(8))

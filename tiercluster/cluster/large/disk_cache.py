@@ -38,7 +38,7 @@ from tiercluster.operations.local_directory import (
     network_file_system,
 )
 from tiercluster.operations.options import DiskCacheOptions
-from tiercluster.operations.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
+from tiercluster.operations.part_files import PIECES_PER_WRITE, DamagedFile, PartFile, file_bytes
 from tiercluster.operations.parts import PART_PIECES, Part, bytes_of
 from tiercluster.operations.steps import FileWork, Pause, Procedure
 from tiercluster.platforms import file_locks
@@ -151,14 +151,14 @@ def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryvi
     """
     size_bytes = download.manifest.size_bytes
     start = 0
-    count = WRITTEN_PIECES
+    count = PIECES_PER_WRITE
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
     while some := buffer[: min(bytes_of(count), size_bytes - start)]:
         began = monotonic()
         yield from download.read(start, some)
         yield from copy.run(partial(copy.write, start, some))
         is_quick = monotonic() - began < timeout / QUICK_SHARE
-        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, WRITTEN_PIECES)
+        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, PIECES_PER_WRITE)
         start += len(some)
     return (yield from copy.run(copy.publish))
 
