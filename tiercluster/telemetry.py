@@ -18,7 +18,7 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from tiercluster import __version__
-from tiercluster.calls.api import PLACES
+from tiercluster.calls.api import TIER_NAMES
 from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.routing import Router, slots_of
 from tiercluster.cluster.session.operations import MapOp, router_of
@@ -101,7 +101,7 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
         attributes["tiercluster.node"] = operation.answered_by
     found = operation.found(0) if type(operation) is GetOp and operation.meta else None
     if found is not None:
-        attributes["tiercluster.tier"] = PLACES.get(found.place, "")
+        attributes["tiercluster.tier"] = TIER_NAMES.get(found.place, "")
     is_remote = found is not None and found.place == Place.REMOTE
     attributes["tiercluster.degraded"] = is_remote or _has_substitute(router, operation)
     return attributes

@@ -1,4 +1,8 @@
-"""The calls on keys and tags, as procedures that yield operations and build the result."""
+"""The cache calls (get, set, add and so on), as generators that yield their requests to the store.
+
+A value with metadata, such as tags, is stored in an *envelope*; its stored bytes are *sealed*. A
+large value is stored as files, and the envelope under its key holds only their *manifest*.
+"""
 
 from __future__ import annotations
 
@@ -95,13 +99,13 @@ TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate t
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
-UNCHECKED_PIECES = 4
+MAX_UNCHECKED_PIECES = 4
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
-OUTRUN = "the value is being overwritten faster than it can be read"
-PLACES = {
+OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read"
+TIER_NAMES = {
     int(Place.HOT): "hot",
     int(Place.WARM): "warm",
     int(Place.COLD): "cold",
@@ -118,6 +122,18 @@ class Description(NamedTuple):
     tier: str
     size_bytes: int
     is_large: bool
+
+
+class _KeyState(NamedTuple):
+    """What a key holds, as seen by a caller that wants to add a value.
+
+    Attributes:
+        has_value: A read of the key would be a hit.
+        dead_version: The version of an entry that is stored but reads as a miss, if there is one.
+    """
+
+    has_value: bool
+    dead_version: int | None = None
 
 
 class TraceCheck(Protocol):
@@ -145,15 +161,16 @@ class Api:
         space: Converts between users' keys and encoded keys, which begin with the namespace.
         values: Serializes and deserializes values.
         swallowed: Counts and logs the errors that callers do not see.
-        holds: The locks that a background thread has to renew or release.
+        locks: The locks that a background thread has to renew or release.
         store: The cluster or the local directory.
         unconfirmed: The failed invalidations that are being retried.
-        gate: The circuit breaker of cached functions.
+        circuit_breaker: Lets cached functions bypass the store during an outage.
         tags: Creates, checks and invalidates the tokens of tags.
+        on_download: If set, it is called after the download of a large value, with the seconds
+            that the download took and the seconds that the value took to compute.
     """
 
     _trace_check: TraceCheck | None = None
-    # Gets the seconds that a large value took to download, and those that it took to compute.
     on_download: Callable[[float, float], None] | None = None
 
     def __init__(
@@ -161,20 +178,21 @@ class Api:
         options: Options,
         space: Space,
         swallowed: Swallowed,
-        holds: LockRegistry | None = None,
+        locks: LockRegistry | None = None,
     ) -> None:
         self.options = options
         self.space = space
         self.values = options.values
-        self.swallowed = swallowed
-        self.locks = LockRegistry() if holds is None else holds
         self.store = options.store
+        self.locks = LockRegistry() if locks is None else locks
+
+        self.swallowed = swallowed
         self.unconfirmed = swallowed.unconfirmed
         self.circuit_breaker = swallowed.circuit_breaker
         self.tags = Tags(space, self.unconfirmed)
-        self._plain_flags = self.add_storage_flags(
-            0, NO_METADATA
-        )  # precomputed for plain small values
+
+        # Most writes are of small values without metadata, so their flags are computed only once.
+        self._plain_flags = self.add_storage_flags(0, NO_METADATA)
 
     @property
     def is_closed(self) -> bool:
@@ -211,8 +229,10 @@ class Api:
             cost_s: How long the value took to compute.
             is_large: Whether the value is stored as files.
         """
-        chosen = self.options.persist if persist is None else checked_persist(persist)
-        return self.store.persists(cost_s, is_large=is_large) if chosen is None else chosen
+        choice = self.options.persist if persist is None else checked_persist(persist)
+        if choice is not None:
+            return choice
+        return self.store.persists(cost_s, is_large=is_large)
 
     def add_storage_flags(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
         """Return ``flags`` plus the bits that tell the store how much the value matters.
@@ -220,43 +240,55 @@ class Api:
         These bits encode how long the value took to compute, and whether it must survive a crash.
         """
         flags |= cost_flags(metadata.cost_s)
-        persists = self.persists(metadata.persist, metadata.cost_s, is_large)
-        return flags | PERSISTENT if persists else flags
+        if self.persists(metadata.persist, metadata.cost_s, is_large):
+            flags |= PERSISTENT
+        return flags
 
     def add_tag_tokens(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA
     ) -> Procedure[Metadata | None]:
-        """Return ``given`` plus the current token of each tag; None if none can be stored.
-
-        A token is a random value that invalidating its tag removes. An entry is valid only while
-        the tokens stored with it are current.
-        """
-        return self.tags.add_tokens(tags, given, self.persists(given.persist, given.cost_s))
+        """Return ``given`` plus the current token of each tag; None if tokens cannot be stored."""
+        persist = self.persists(given.persist, given.cost_s)
+        return self.tags.add_tokens(tags, given, persist=persist)
 
     def build_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_bulk: bool = False
     ) -> tuple[bytes | Large, int]:
-        """Combine an encoded value with its metadata, and return the bytes and flags to store.
+        """Combine a serialized value with its metadata, and return the data and flags to store.
 
-        The value becomes `Large` if it is better stored as a file. ``is_bulk`` says that other
-        values are written with it. For a value with tags, use `prepare` instead.
+        The data is `Large` if the value should be stored as a file, and bytes if it should be
+        stored inline. For a value with tags, use `prepare_entry` instead.
+
+        Args:
+            data: The serialized value.
+            flags: The encoding of the value.
+            metadata: The metadata to store with the value.
+            is_bulk: Whether other values are written in the same request.
         """
+        # Anything above the store's threshold is a candidate for a file.
         if not isinstance(data, Large) and len(data) > self.store.file_bytes:
             data = Large((data,), flags, may_be_entry=True)
             flags = ENVELOPE
-        if isinstance(data, Large) and self._is_better_entry(data, metadata, is_bulk):
+
+        if isinstance(data, Large) and self._should_store_inline(data, metadata, is_bulk=is_bulk):
             flags = data.flags
             data = joined(data.buffers)
-        data, flags = seal(data, flags, metadata)
-        return data, self.add_storage_flags(flags, metadata, isinstance(data, Large))
 
-    def _is_better_entry(self, value: Large, metadata: Metadata, is_bulk: bool) -> bool:
+        data, flags = seal(data, flags, metadata)
+        return data, self.add_storage_flags(flags, metadata, is_large=isinstance(data, Large))
+
+    def _should_store_inline(self, value: Large, metadata: Metadata, *, is_bulk: bool) -> bool:
+        """Return whether a fairly large value is better stored as an ordinary entry than a file."""
         persists = self.persists(metadata.persist, metadata.cost_s)
-        return value.may_be_entry and (
-            value.size_bytes <= self.store.file_bytes
-            or not self.store.prefers_file(value.size_bytes, persists=persists, is_bulk=is_bulk)
-            or _compresses_well(view_of(value.buffers[0]), value.flags)
-        )
+        if not value.may_be_entry:
+            return False
+        if value.size_bytes <= self.store.file_bytes:
+            return True
+        if not self.store.prefers_file(value.size_bytes, persists=persists, is_bulk=is_bulk):
+            return True
+
+        # A file would be quicker to write, but only entries are compressed.
+        return _compresses_well(view_of(value.buffers[0]), value.flags)
 
     def prepare_entry(
         self, data: bytes | Large, flags: int, metadata: Metadata
@@ -271,16 +303,19 @@ class Api:
         return data, flags
 
     def persist_tokens(self, flags: int, metadata: Metadata) -> Procedure[None]:
-        """Make the validity tokens of an entry's tags survive a crash, if the entry must.
+        """Make the tokens of an entry's tags survive a crash, if the entry itself must.
 
-        Call this before writing the entry. When the tokens were fetched, the entry's persistence
-        may not have been known yet.
+        An entry is valid only while its tokens exist. Call this before writing the entry: when the
+        tokens were fetched, it may not have been known yet that the entry would be persistent.
         """
-        if flags & PERSISTENT and metadata.tokens and not metadata.has_persistent_tokens:
-            upgrade = with_one_timeout(self.tags.persist(metadata.tokens))
-            if metadata.is_optional:  # a costly result is better cached until a crash than never
-                upgrade = self.best_effort(upgrade, None, NOT_PERSISTENT)
-            yield from upgrade
+        if not flags & PERSISTENT or not metadata.tokens or metadata.has_persistent_tokens:
+            return
+
+        upgrade = with_one_timeout(self.tags.persist(metadata.tokens))
+        if metadata.is_optional:
+            # It is better to cache a costly result until the next crash than not at all.
+            upgrade = self.best_effort(upgrade, fallback=None, consequence=NOT_PERSISTENT)
+        yield from upgrade
 
     # --- reads ----------------------------------------------------------------------------------
 
@@ -292,14 +327,19 @@ class Api:
         Returns:
             The metadata of the values that have any, by the index of their key.
         """
-        sealed: dict[int, bytes] = {}
         operation.inline_bytes = self.store.inline_bytes
+        unchecked: dict[int, bytes] = {}
         try:
             yield operation
-        finally:  # even if the read was only partly answered
+        finally:
+            # Values with metadata may be stale, so they must not stay in the results before they
+            # are checked. This also holds after a failure, since callers use partial results.
             if ENVELOPE in operation.flags:
-                sealed = _take_sealed(operation)
-        return (yield from self._restore(operation, sealed)) if sealed else {}
+                unchecked = _remove_values_with_metadata(operation)
+
+        if not unchecked:
+            return {}
+        return (yield from self._restore_valid_values(operation, unchecked))
 
     def valid_entries(self, read: GetOp, until: float) -> Procedure[dict[int, Envelope]]:
         """Return the entries of a completed read that no tag has invalidated, by key index.
@@ -307,15 +347,27 @@ class Api:
         Placeholders for results that are being computed are left out. This neither checks whether a
         cached result's inputs have changed, nor downloads large values.
         """
-        datas = {at: data for at, data in enumerate(read.datas) if data is not None}
-        sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
-        plain = {
-            at: Envelope(NO_METADATA, datas[at], read.flags[at]) for at in datas.keys() - sealed
-        }
-        return plain | (yield from self.tags.filter_valid(sealed, until))
+        entries: dict[int, Envelope] = {}
+        with_metadata: dict[int, bytes] = {}
+        for index, data in enumerate(read.datas):
+            if data is None:
+                continue
+            if read.flags[index] == ENVELOPE:
+                with_metadata[index] = data
+            else:
+                entries[index] = Envelope(NO_METADATA, data, read.flags[index])
+
+        # Only values with metadata can have tags.
+        entries |= yield from self.tags.filter_valid(with_metadata, until)
+        return entries
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
-        """Download and decode an entry whose tags were found valid, the ``index``-th of ``read``.
+        """Download and decode one of the entries that `valid_entries` has returned.
+
+        Args:
+            entry: The entry, whose tags are known to be valid.
+            read: The read that has found the entry.
+            index: The position of the entry's key in that read.
 
         Returns:
             The wrapped value, or None if its recorded inputs have changed or its files are gone.
@@ -323,10 +375,12 @@ class Api:
         Raises:
             SerializationError: This client cannot decode the value.
         """
-        sealed = read.datas[index] or b""
-        read.datas[index] = None
-        yield from self._put_back(read, {index: sealed}, {index: entry}, READ_TRIES)
-        if (data := read.datas[index]) is None:
+        stored_bytes = read.datas[index] or b""
+        read.datas[index] = None  # The key is a miss unless the next step fills it in again.
+        yield from self._load_values(read, {index: stored_bytes}, {index: entry}, READ_TRIES)
+
+        data = read.datas[index]
+        if data is None:
             return None
         return Just(self.values.decode(data, read.flags[index], read.keys[index]))
 
@@ -335,6 +389,7 @@ class Api:
         return monotonic() + self.options.timeout
 
     def get(self, key: Key, default: Any) -> Procedure[Any]:
+        """Return the value of a key, or ``default`` if it has none."""
         operation = GetOp((self.space.encode_key(key),))
         operation.inline_bytes = self.store.inline_bytes
         yield operation
@@ -347,96 +402,118 @@ class Api:
 
         A value with an invalidated tag becomes a miss.
         """
-        return self._restore(operation, _take_sealed(operation))
+        return self._restore_valid_values(operation, _remove_values_with_metadata(operation))
 
-    def _restore(
-        self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
+    def _restore_valid_values(
+        self, read: GetOp, stored: Mapping[int, bytes], tries: int = READ_TRIES
     ) -> Procedure[dict[int, Metadata]]:
-        """Put the still valid values of ``sealed`` into ``read``, and return their metadata.
+        """Check the tags of values that were removed from a read, and put the valid ones back.
 
-        ``sealed`` has, by key index, the stored values with metadata that were taken out of
-        ``read`` until their tags could be checked.
+        Args:
+            read: The completed read.
+            stored: The removed values with their metadata, by the index of their key.
+            tries: How many more times a large value may be read if it keeps being overwritten.
+
+        Returns:
+            The metadata of the values that were put back, by index.
         """
-        valid = yield from self.tags.filter_valid(sealed, read.until)
-        return (yield from self._put_back(read, sealed, valid, tries))
+        entries = yield from self.tags.filter_valid(stored, read.until)
+        return (yield from self._load_values(read, stored, entries, tries))
 
-    def _put_back(
-        self, read: GetOp, sealed: Mapping[int, bytes], valid: dict[int, Envelope], tries: int
+    def _load_values(
+        self, read: GetOp, stored: Mapping[int, bytes], entries: dict[int, Envelope], tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Store the ``valid`` entries' values in ``read``, and return their metadata by index.
+        """Put the values of ``entries`` into the results of ``read``, downloading the large ones.
 
-        A cached function's result stays a miss if the inputs recorded with it have changed. Large
-        values are downloaded.
+        Args:
+            read: The completed read that has found the entries.
+            stored: The raw bytes of each entry, by the index of its key.
+            entries: The parsed entries whose tags are valid, by the same index.
+            tries: How many more times a large value may be read if it keeps being overwritten.
+
+        Returns:
+            The metadata of the values that were loaded, by index. The other keys remain misses.
         """
-        lasting = set[bytes]()  # the items of a batch mostly have the same trace
-        if (check := self._trace_check) is not None:
-            for index, entry in list(valid.items()):
-                if not (trace := entry.metadata.trace) or trace in lasting:
-                    continue
-                if not (yield from check.accepts(read.keys[index], trace)):
-                    del valid[index]
-                elif check.is_lasting(trace):
-                    lasting.add(trace)
-        metadata = {
-            index: envelope.metadata
-            for index, envelope in valid.items()
-            if envelope.flags != MANIFEST
-        }
-        for index in metadata:
-            _, data, flags = valid[index]
-            read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
-        for index in [index for index in valid if index not in metadata]:
-            if (yield from self._download(read, index, valid[index])):
-                metadata[index] = valid[index].metadata
+        if self._trace_check is not None:
+            yield from _drop_outdated_results(entries, read, self._trace_check)
+
+        metadata_by_index = {}
+        large_indexes = []
+        for index, (metadata, data, flags) in entries.items():
+            if flags == MANIFEST:
+                large_indexes.append(index)
             else:
-                metadata |= yield from self._read_again(read, index, sealed[index], tries - 1)
-        return metadata
+                read.put(index, self.values.with_trace(data, flags, metadata.trace), flags)
+                metadata_by_index[index] = metadata
+
+        for index in large_indexes:
+            is_downloaded = yield from self._download(read, index, entries[index])
+            if is_downloaded:
+                metadata_by_index[index] = entries[index].metadata
+            else:
+                # The value's files are gone, perhaps because a new value has replaced it.
+                retry = self._read_again(read, index, stored[index], tries - 1)
+                metadata_by_index |= yield from retry
+        return metadata_by_index
 
     def _download(self, read: GetOp, index: int, entry: Envelope) -> Procedure[bool]:
-        """Download the large value that ``entry`` describes into ``read``, at ``index``.
+        """Download the large value that ``entry`` describes, and put it in ``read`` at ``index``.
 
-        Return False if one of the value's parts no longer exists.
+        Returns:
+            False if one of the value's files no longer exists, and otherwise True.
         """
         try:
             manifest = read_manifest(entry.data)
-        except SerializationError:  # decoding raises it again, for this value only
+        except SerializationError:
+            # Leave the error to the decoding of this value, so that it does not fail a whole batch.
             read.put(index, entry.data, MANIFEST)
             return True
-        began = monotonic()
-        suits_disk_cache = not manifest.is_inlined(self.store.inline_bytes)
+
+        started_at = monotonic()
         download = self.store.download(read, read.keys[index], manifest)
         is_writable = (
             needs_writable_buffer(manifest.flags, manifest.size_bytes) or self.values.signs
         )
         try:
-            whole = yield from download.whole(is_writable)
+            content = yield from download.whole(is_writable)
         except PartGone:
             return False
         except MemoryError:
             raise out_of_memory(manifest.size_bytes) from None
-        if self.on_download is not None and suits_disk_cache:
-            self.on_download(monotonic() - began, entry.metadata.cost_s)
-        data = self.values.with_trace(whole, manifest.flags, entry.metadata.trace)
+
+        # Only report values that are too large to arrive with the reply to the read.
+        if self.on_download is not None and not manifest.is_inlined(self.store.inline_bytes):
+            self.on_download(monotonic() - started_at, entry.metadata.cost_s)
+
+        data = self.values.with_trace(content, manifest.flags, entry.metadata.trace)
         read.put(index, data, manifest.flags)
         return True
 
     def _read_again(
-        self, read: GetOp, index: int, sealed: bytes, tries: int
+        self, read: GetOp, index: int, old_entry: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Read a key again, because a part of its large value was missing.
+        """Read a key again after a file of its large value was found missing during the download.
 
-        The result is a miss if the key still holds the same entry, ``sealed``. Otherwise the value
-        was overwritten during the download, and the new value is put into ``read``.
+        If the value was overwritten meanwhile, the new value is put into ``read`` at ``index``. If
+        the key still holds ``old_entry``, the file is really lost, and the key remains a miss.
+
+        Returns:
+            The new value's metadata under ``index``, or an empty dict if there is none.
+
+        Raises:
+            Unavailable: The value was overwritten, and no ``tries`` are left.
         """
-        again = GetOp((read.keys[index],), read.meta)
-        again.is_transfer = True
-        yield again
-        if again.datas[0] == sealed:
+        reread = GetOp((read.keys[index],), meta=read.meta)
+        reread.is_transfer = True  # The failed download may have used up the call's timeout.
+        yield reread
+        if reread.datas[0] == old_entry:
             return {}
-        if not tries:
-            raise Unavailable(OUTRUN)
-        metadata = yield from self._restore(again, _take_sealed(again), tries)
-        read.take_over(index, again)
+        if tries == 0:
+            raise Unavailable(OVERWRITTEN_TOO_OFTEN)
+
+        unchecked = _remove_values_with_metadata(reread)
+        metadata = yield from self._restore_valid_values(reread, unchecked, tries)
+        read.take_over(index, reread)
         return {index: metadata[0]} if metadata else {}
 
     def read_entry(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
@@ -447,8 +524,8 @@ class Api:
             use: Whether to keep a large value readable for a moment, and to count a hit.
 
         Returns:
-            The entry, which for a large value holds only the manifest. None if the key is absent, a
-            tag was invalidated, or a part is missing.
+            The entry, which for a large value only describes its files. None if the key is absent,
+            a tag was invalidated, or a file is missing.
 
         Raises:
             Unavailable: The value was overwritten during each of READ_TRIES attempts.
@@ -456,64 +533,89 @@ class Api:
         for _ in range(READ_TRIES):
             yield read
             data = read.datas[0]
-            flags = read.flags[0]
-            if data is None or flags != ENVELOPE:
-                return None if data is None else Envelope(NO_METADATA, data, flags)
-            entry = (yield from self.tags.filter_valid({0: data}, read.until)).get(0)
-            if entry is None or (yield from self._has_parts(entry, read, use)):
-                return entry
-            peek = PeekOp(read.keys)  # as in `_read_again`
-            yield peek
-            if (found := read.found(0)) and found.version == peek.versions[0]:
+            if data is None:
                 return None
-        raise Unavailable(OUTRUN)
+            if read.flags[0] != ENVELOPE:  # A value without metadata has no tags or files to check.
+                return Envelope(NO_METADATA, data, read.flags[0])
 
-    def _has_parts(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
-        """Return False only if the entry describes a large value with a missing part."""
+            valid_entries = yield from self.tags.filter_valid({0: data}, read.until)
+            if not valid_entries:
+                return None
+            entry = valid_entries[0]
+            if (yield from self._has_all_files(entry, read, use)):
+                return entry
+
+            # A file is missing. It is lost, unless the value has been overwritten since our read.
+            peek = PeekOp(read.keys)
+            yield peek
+            result = read.found(0)
+            if result is not None and result.version == peek.versions[0]:
+                return None
+
+        raise Unavailable(OVERWRITTEN_TOO_OFTEN)
+
+    def _has_all_files(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
+        """Return whether all files of a large value exist. For any other entry, return True."""
         if entry.flags != MANIFEST:
             return True
+
         try:
             manifests = {read.keys[0]: read_manifest(entry.data)}
-            return not (yield from self.store.incomplete(read, manifests, use))
-        except SerializationError:  # an undecodable value still counts as present
-            return True
+            incomplete_keys = yield from self.store.incomplete(read, manifests, use)
+        except SerializationError:
+            return True  # A value that cannot be decoded still counts as present.
+        return not incomplete_keys
 
     def gets(self, key: Key) -> Procedure[Item[Any] | None]:
+        """Return a key's value together with its version, TTL and location, or None on a miss."""
         encoded_key = self.space.encode_key(key)
-        operation = GetOp((encoded_key,), meta=True)
-        yield from self.fetch(operation)
-        found = operation.found(0)
-        if found is None:
+        read = GetOp((encoded_key,), meta=True)
+        yield from self.fetch(read)
+
+        result = read.found(0)
+        if result is None:
             return None
-        place = _place_of(found)
-        value = self.values.decode(found.data, found.flags, encoded_key)
-        is_degraded = self.store.is_degraded(operation)
-        return Item(value, found.version, found.ttl, place, found.node, is_degraded)
+
+        tier = _tier_name(result)
+        return Item(
+            value=self.values.decode(result.data, result.flags, encoded_key),
+            version=result.version,
+            ttl=result.ttl,
+            tier=tier,
+            node=result.node,
+            degraded=self.store.is_degraded(read),
+        )
 
     def describe(self, key: Key) -> Procedure[Description | None]:
-        """Return a value's location and size, or None, without decoding or downloading it."""
+        """Return a value's location and size without decoding or downloading it; None on a miss."""
         read = GetOp((self.space.encode_key(key),), meta=True)
         entry = yield from self.read_entry(read)
-        if entry is None or (found := read.found(0)) is None:
+        result = read.found(0)
+        if entry is None or result is None:
             return None
-        described = functools.partial(Description, found.node, _place_of(found))
-        if entry.flags == MANIFEST:
-            with suppress(SerializationError):  # then it is an entry that cannot be decoded
-                return described(read_manifest(entry.data).size_bytes, is_large=True)
-        return described(len(entry.data), is_large=False)
 
-    def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
-        """Read keys into ``partial`` and return it. If the call fails, it has the hits so far."""
-        asked = tuple(keys)
-        encoded_keys = self.space.encode_keys(asked)
-        operation = GetOp(encoded_keys)
+        tier = _tier_name(result)
+        if entry.flags == MANIFEST:
+            # The entry of a large value only describes its files. If that description is corrupt,
+            # we report the entry's own size.
+            with suppress(SerializationError):
+                size_bytes = read_manifest(entry.data).size_bytes
+                return Description(result.node, tier, size_bytes, is_large=True)
+        return Description(result.node, tier, len(entry.data), is_large=False)
+
+    def get_many(self, keys: Iterable[Key], results: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
+        """Read several keys, add the values that exist to ``results``, and return that dict.
+
+        If the call fails partway, ``results`` still receives the values that have arrived.
+        """
+        keys = tuple(keys)
+        encoded_keys = self.space.encode_keys(keys)
+        read = GetOp(encoded_keys)
         try:
-            yield from self.fetch(operation)
+            yield from self.fetch(read)
         finally:
-            partial.update(
-                self.values.decode_many(asked, operation.datas, operation.flags, encoded_keys)
-            )
-        return partial
+            results.update(self.values.decode_many(keys, read.datas, read.flags, encoded_keys))
+        return results
 
     def exists(self, key: Key) -> Procedure[bool]:
         return (yield from self.ttl(key)) is not None
@@ -521,40 +623,51 @@ class Api:
     def ttl(self, key: Key) -> Procedure[float | None]:
         """Return the seconds until a key expires: infinite for never, None if it is absent.
 
-        No value is read: the metadata in front of it tells whether the entry is still valid.
+        The value is not transferred. Its metadata is enough to tell whether it is still valid.
         """
         peek = PeekOp((self.space.encode_key(key),), with_heads=True)
         yield peek
-        if peek.flags[0] == ENVELOPE:
-            peek = yield from with_deadline(peek.until, self._validated(peek))
-        if not peek.versions[0]:
+
+        has_metadata = peek.flags[0] == ENVELOPE
+        if has_metadata:
+            peek = yield from with_deadline(peek.until, self._validate_peek(peek))
+
+        if not peek.versions[0]:  # The version of an absent key is 0.
             return None
-        return inf if peek.ttls[0] is None else float(peek.ttls[0])
+        ttl_s = peek.ttls[0]
+        return inf if ttl_s is None else float(ttl_s)
 
-    def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
-        """Turn a metadata-only read of one key into a miss if the value is no longer usable.
+    def _validate_peek(self, peek: PeekOp) -> Procedure[PeekOp]:
+        """Turn a metadata-only read (peek) of one key into a miss if its value is not usable.
 
-        That is so if one of its tags was invalidated, or a part of a large value is missing.
+        That is so if one of its tags was invalidated, or a file of a large value is missing.
 
         Returns:
             The given peek, or a newer peek if the key was overwritten during the check.
+
+        Raises:
+            Unavailable: The value was overwritten during each of READ_TRIES attempts.
         """
         for _ in range(READ_TRIES):
-            if peek.flags[0] != ENVELOPE:
+            if peek.flags[0] != ENVELOPE:  # A value without metadata has no tags or files to check.
                 return peek
-            entry = (yield from self.tags.filter_valid({0: peek.heads[0]}, peek.until)).get(0)
-            if entry is None:
-                break
-            if (yield from self._has_parts(entry, peek, Use.NONE)):
+
+            valid_entries = yield from self.tags.filter_valid({0: peek.heads[0]}, peek.until)
+            if not valid_entries:
+                peek.hide(0)
                 return peek
-            version = peek.versions[0]
-            yield (peek := PeekOp(peek.keys, with_heads=True))  # as in `_read_again`
-            if peek.versions[0] == version:
-                break
-        else:
-            raise Unavailable(OUTRUN)
-        peek.hide(0)
-        return peek
+            if (yield from self._has_all_files(valid_entries[0], peek, Use.NONE)):
+                return peek
+
+            # A file is missing. It is lost, unless the value has been overwritten since our peek.
+            checked_version = peek.versions[0]
+            peek = PeekOp(peek.keys, with_heads=True)
+            yield peek
+            if peek.versions[0] == checked_version:
+                peek.hide(0)
+                return peek
+
+        raise Unavailable(OVERWRITTEN_TOO_OFTEN)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -567,47 +680,59 @@ class Api:
         cost: Duration | None = None,
         persist: bool | None = None,
     ) -> Procedure[bool]:
+        """Store a value, and return whether it was stored. `Client.set` describes the arguments."""
         metadata = NO_METADATA if cost is None else with_cost(cost)
         if persist is not None:
             metadata = metadata._replace(persist=persist)
+
         if not tags:
             return self.put(key, value, ttl, metadata)
+        # Tags need extra requests, which must fit into the same timeout as the write.
         return with_one_timeout(self._set_tagged(key, value, ttl, tags, metadata))
 
     def _set_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[bool]:
+        """Store a value with tags, and return whether it was stored."""
         encoded_key = self.space.encode_key(key)
-        encoded = self.values.encode(value, encoded_key)
-        entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
+        serialized = self.values.encode(value, encoded_key)
+        entries = yield from self._build_entries_or_delete([key], [serialized], tags, metadata)
         if entries is None:
             return False
-        return (yield from self._put_encoded(encoded_key, *entries[0], ttl))
 
-    def _entries_to_overwrite(
+        data, flags = entries[0]
+        return (yield from self._put_encoded(encoded_key, data, flags, ttl))
+
+    def _build_entries_or_delete(
         self,
         keys: Sequence[Key],
         values: Iterable[tuple[bytes | Large, int]],
         tags: Iterable[Key],
-        given: Metadata,
+        base_metadata: Metadata,
     ) -> Procedure[list[tuple[bytes | Large, int]] | None]:
-        """Add the same tags to several encoded values, and return the bytes and flags of each.
+        """Attach the same tags and metadata to serialized values that will overwrite ``keys``.
 
-        If the tags' tokens cannot be stored, delete the keys and return None, so that no stale
-        value survives the failed write.
+        If that fails, the keys are deleted, so that no old value survives the failed write.
+
+        Returns:
+            The data and flags to store for each value, or None if the cache has no room for the
+            tags.
         """
         try:
-            if (metadata := (yield from self.add_tag_tokens(tags, given))) is not None:
+            metadata = yield from self.add_tag_tokens(tags, base_metadata)
+            if metadata is not None:
                 entries = [
-                    self.build_entry(*value, metadata, is_bulk=len(keys) > 1) for value in values
+                    self.build_entry(data, flags, metadata, is_bulk=len(keys) > 1)
+                    for data, flags in values
                 ]
-                yield from self.persist_tokens(
-                    max(flags & PERSISTENT for _, flags in entries), metadata
-                )
+                if any(flags & PERSISTENT for _, flags in entries):
+                    yield from self.persist_tokens(PERSISTENT, metadata)
                 return entries
         except TierclusterError as error:
+            # The store is failing, so leave the deletes to the background thread.
             self.unconfirmed.add_pending(error, self.space.encode_keys(keys))
             raise
+
         yield from self.delete_many(keys)
         return None
 
@@ -615,28 +740,38 @@ class Api:
         """Serialize and store a value, and return whether it was stored."""
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
+
         if metadata is NO_METADATA and type(data) is bytes and len(data) <= self.store.file_bytes:
+            # Hot path: a small value without metadata is stored as it is.
             flags |= self._plain_flags
         else:
             try:
                 data, flags = yield from self.prepare_entry(data, flags, metadata)
             except TierclusterError as error:
+                # The key's old value must not outlive the failed write, so queue its deletion.
                 self.unconfirmed.add_pending(error, (encoded_key,))
                 raise
+
         return (yield from self._put_encoded(encoded_key, data, flags, ttl))
 
     def _put_encoded(
         self, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL | Default
     ) -> Procedure[bool]:
+        """Store a serialized value, and return whether the store had room for it.
+
+        If the write fails, the key's old value is queued for deletion, and the error is raised.
+        """
         if isinstance(data, Large):
             return (yield from self.put_large(encoded_key, data, flags, self.ttl_of(ttl)))
-        operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
-        try:  # `Unconfirmed.invalidating`, inlined to save a generator
-            yield operation
+
+        write = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
+        # Hot path: this repeats `Unconfirmed.write_or_invalidate`, to save a generator.
+        try:
+            yield write
         except TierclusterError as error:
-            self.unconfirmed.add_pending(error, operation.keys)
+            self.unconfirmed.add_pending(error, write.keys)
             raise
-        return operation.versions[0] != 0
+        return write.versions[0] != 0  # The new version is 0 if the value was not stored.
 
     def put_large(
         self, encoded_key: bytes, value: Large, flags: int, ttl_s: float | None
@@ -644,25 +779,28 @@ class Api:
         """Store a large value, and return whether the store has kept all of it.
 
         The bytes are uploaded as files first. Then a small entry that describes those files, the
-        manifest, is written under the key.
+        manifest, is written under the key. The key's old value does not survive a failure.
 
         Args:
             encoded_key: The key to write.
             value: The serialized value.
-            flags: The flags for the manifest's entry, as returned by `entry`.
+            flags: The flags for the manifest's entry, as returned by `build_entry`.
             ttl_s: The time to live, or None for no expiry.
         """
-        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
+        store_manifest = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
         try:
             try:
-                return bool((yield from self.store.store_large(encoded_key, value, commit)))
-            except NotKept as error:  # delete the old value, as a node does when it cannot store
+                version = yield from self.store.store_large(encoded_key, value, store_manifest)
+            except NotKept as error:
+                # The store is reachable but has no room, so we can delete the old value right now.
                 self.swallowed.note(error, "the value was not stored")
                 yield DeleteOp((encoded_key,))
                 return False
         except TierclusterError as error:
+            # The upload or the delete has failed, so leave the delete to the background thread.
             self.unconfirmed.add_pending(error, (encoded_key,))
             raise
+        return bool(version)
 
     def put_entry(
         self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
@@ -679,61 +817,84 @@ class Api:
         tags: Iterable[Key] = (),
         persist: bool | None = None,
     ) -> Procedure[list[Any]]:
+        """Store several values, and return the keys of those that could not be stored."""
         metadata = Metadata(persist=persist)
         if not tags or not items:
-            return self._put_many(items, ttl, (), metadata)
+            return self._put_many(items, ttl, tags=(), metadata=metadata)
+        # Tags need extra requests, which must fit into the same timeout as the write.
         return with_one_timeout(self._put_many(items, ttl, tags, metadata))
 
     def _put_many(
         self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[list[Any]]:
+        """Serialize and store several values, and return the keys that could not be stored."""
         keys = tuple(items)
         encoded_keys = self.space.encode_keys(keys)
         datas, flags = self.values.encode_many(items.values(), encoded_keys)
+
+        # A value that serializes to `Large` has the flags ENVELOPE.
         if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self.store.file_bytes:
             values = zip(datas, flags, strict=True)
-            entries = yield from self._entries_to_overwrite(keys, values, tags, metadata)
+            entries = yield from self._build_entries_or_delete(keys, values, tags, metadata)
             if entries is None:
                 return list(keys)
-            datas = [data for data, _ in entries]
-            flags = bytes([kind for _, kind in entries])
-            ttl_s = self.ttl_of(ttl)
-            stored = yield from self._set_mixed(encoded_keys, datas, flags, ttl_s)
+            stored = yield from self._put_small_and_large(encoded_keys, entries, self.ttl_of(ttl))
             return [key for key, is_stored in zip(keys, stored, strict=True) if not is_stored]
-        if self.persists(metadata.persist):
-            flags = bytes([kind | PERSISTENT for kind in flags])
-        small = cast(Sequence[bytes], datas)
-        operation = StoreOp(Mode.SET, encoded_keys, small, flags, self.ttl_of(ttl))
-        yield from self.unconfirmed.write_or_invalidate(operation)
-        if all(operation.versions):
-            return []
-        return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
 
-    def _set_mixed(
+        # Hot path: small values without metadata are stored as they are, in one operation.
+        if self.persists(metadata.persist):
+            flags = bytes([value_flags | PERSISTENT for value_flags in flags])
+        small_datas = cast(Sequence[bytes], datas)
+        write = StoreOp(Mode.SET, encoded_keys, small_datas, flags, self.ttl_of(ttl))
+        yield from self.unconfirmed.write_or_invalidate(write)
+
+        if all(write.versions):  # The new version is 0 for each value that was not stored.
+            return []
+        return [key for key, version in zip(keys, write.versions, strict=True) if not version]
+
+    def _put_small_and_large(
         self,
         encoded_keys: Sequence[bytes],
-        datas: Sequence[bytes | Large],
-        flags: bytes,
+        entries: Sequence[tuple[bytes | Large, int]],
         ttl_s: float | None,
     ) -> Procedure[list[bool]]:
-        """Store the small values together, then the large ones in turn; return which are stored."""
-        large = {at: data for at, data in enumerate(datas) if isinstance(data, Large)}
-        small = {at: data for at, data in enumerate(datas) if not isinstance(data, Large)}
-        keys = [encoded_keys[at] for at in small]
-        kinds = bytes([flags[at] for at in small])
-        write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
-        stored: dict[int, bool] = {}
+        """Store the small values of a batch in one operation, and then each large value in turn.
+
+        Args:
+            encoded_keys: The keys to write.
+            entries: The data and flags for each key.
+            ttl_s: The time to live, or None for no expiry.
+
+        Returns:
+            For each key, whether its value was stored.
+        """
+        all_flags = [flags for _, flags in entries]
+        small: dict[int, bytes] = {}
+        large: dict[int, Large] = {}
+        for index, (data, _) in enumerate(entries):
+            if isinstance(data, Large):
+                large[index] = data
+            else:
+                small[index] = data
+
+        small_keys = [encoded_keys[index] for index in small]
+        small_flags = bytes([all_flags[index] for index in small])
+        write = StoreOp(Mode.SET, small_keys, list(small.values()), small_flags, ttl_s)
+
+        is_stored: dict[int, bool] = {}
         try:
             yield from self.unconfirmed.write_or_invalidate(write)
-            stored.update(zip(small, map(bool, write.versions), strict=True))
-            for at, value in large.items():
-                stored[at] = yield from self.put_large(encoded_keys[at], value, flags[at], ttl_s)
+            for index, version in zip(small, write.versions, strict=True):
+                is_stored[index] = version != 0
+            for index, value in large.items():
+                key = encoded_keys[index]
+                is_stored[index] = yield from self.put_large(key, value, all_flags[index], ttl_s)
         except TierclusterError as error:
-            self.unconfirmed.add_pending(
-                error, [encoded_keys[at] for at in large if at not in stored]
-            )
+            # The large values that we did not get to must lose their old values, too.
+            unwritten_keys = [encoded_keys[index] for index in large if index not in is_stored]
+            self.unconfirmed.add_pending(error, unwritten_keys)
             raise
-        return [stored[at] for at in range(len(encoded_keys))]
+        return [is_stored[index] for index in range(len(encoded_keys))]
 
     def store_encoded_if(
         self,
@@ -746,15 +907,19 @@ class Api:
     ) -> Procedure[int]:
         """Add, replace or compare-and-set a value that is already serialized.
 
-        Return the new version, or 0 if the condition of ``mode`` did not hold.
+        For a compare-and-set, ``expected`` is the version that the key must still have.
+
+        Returns:
+            The new version, or 0 if the condition of ``mode`` did not hold.
         """
         ttl_s = self.ttl_of(ttl)
         expected = integer("version", expected)
+
         if isinstance(data, Large):
             return self.store_large_if(mode, encoded_key, data, flags, ttl_s, expected)
         if mode is Mode.ADD:
             return self.add_entry(encoded_key, ttl_s, flags, data)
-        return _store_if(mode, encoded_key, ttl_s, expected, flags, data)
+        return _store_entry_if(mode, encoded_key, data, flags=flags, ttl_s=ttl_s, expected=expected)
 
     def add(
         self,
@@ -764,8 +929,10 @@ class Api:
         tags: Iterable[Key] = (),
         persist: bool | None = None,
     ) -> Procedure[bool]:
+        """Store a value only if the key has none, and return whether it was stored."""
         if not tags:
             return self.store_if(Mode.ADD, key, value, ttl, persist=persist)
+        # Tags need extra requests, which must fit into the same timeout as the write.
         return with_one_timeout(self._add_tagged(key, value, ttl, tags, persist))
 
     def _add_tagged(
@@ -773,18 +940,20 @@ class Api:
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
         data, flags = yield from self.encode_with_tags(encoded_key, value, tags, persist)
-        return bool((yield from self.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)))
+        version = yield from self.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)
+        return bool(version)
 
     def encode_with_tags(
         self, encoded_key: bytes, value: Any, tags: Iterable[Key], persist: bool | None = None
     ) -> Procedure[tuple[bytes | Large, int]]:
-        """Serialize a value with its tags' tokens, and return the bytes and flags to store.
+        """Serialize a value and attach its tags, and return the data and flags to store.
 
         Raises:
-            Unavailable: The tokens cannot be stored.
+            Unavailable: The cache has no room for the tags.
         """
         data, flags = self.values.encode(value, encoded_key)
-        if (metadata := (yield from self.add_tag_tokens(tags, Metadata(persist=persist)))) is None:
+        metadata = yield from self.add_tag_tokens(tags, Metadata(persist=persist))
+        if metadata is None:
             raise Unavailable(NO_ROOM)
         return (yield from self.prepare_entry(data, flags, metadata))
 
@@ -796,15 +965,18 @@ class Api:
         data: bytes,
         attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """Store an entry unless the key has a readable value. Return the new version, or 0.
+        """Store an entry unless the key has a readable value, within one timeout.
 
-        The key's owner cannot tell that a tag was invalidated, or a part lost, so it refuses a
-        plain ADD. Such a dead entry is replaced by a compare-and-set. Otherwise `get` would miss
-        and `add` would fail until the entry expires.
+        An entry that reads as a miss, because of an invalidated tag or a lost file, is replaced.
+        Otherwise `get` would miss and `add` would fail until that entry expires.
+
+        Returns:
+            The new version, or 0 if the key already has a value.
         """
-        return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data, attachment))
+        add = self._add_or_replace_dead_entry(encoded_key, ttl_s, flags, data, attachment)
+        return with_one_timeout(add)
 
-    def _add_entry(
+    def _add_or_replace_dead_entry(
         self,
         encoded_key: bytes,
         ttl_s: float | None,
@@ -812,34 +984,60 @@ class Api:
         data: bytes,
         attachment: Attachment | None,
     ) -> Procedure[int]:
-        version = yield from _store_if(
-            Mode.ADD, encoded_key, ttl_s, expected=0, flags=flags, data=data, attachment=attachment
-        )
+        """Store an entry if the key is absent, or has a dead entry: one that reads as a miss.
+
+        Returns:
+            The new version, or 0 if the key has a readable value.
+        """
+
+        def write(mode: Mode, expected: int = 0) -> Procedure[int]:
+            return _store_entry_if(
+                mode,
+                encoded_key,
+                data,
+                flags=flags,
+                ttl_s=ttl_s,
+                expected=expected,
+                attachment=attachment,
+            )
+
+        version = yield from write(Mode.ADD)
         if version:
             return version
+
+        # The store refuses an ADD even if the entry is dead, since only clients check tags and
+        # files. Other writers may change the key between our check and our write, so we retry.
         for _ in range(ADD_TRIES):
-            dead = yield from self._dead_version(encoded_key)
-            if dead is None:
-                break
-            mode = Mode.CAS if dead else Mode.ADD
-            store = _store_if(mode, encoded_key, ttl_s, dead, flags, data, attachment=attachment)
-            if version := (yield from store):
-                break
-        return version
+            existing = yield from self._inspect_key(encoded_key)
+            if existing.has_value:
+                return 0
 
-    def _dead_version(self, encoded_key: bytes) -> Procedure[int | None]:
-        """Return the version of an entry that is stored, but invalidated or incomplete.
+            if existing.dead_version is None:
+                version = yield from write(Mode.ADD)
+            else:
+                version = yield from write(Mode.CAS, expected=existing.dead_version)
+            if version:
+                return version
+        return 0
 
-        The result is 0 if the key has no entry, and None if its entry is valid.
-        """
+    def _inspect_key(self, encoded_key: bytes) -> Procedure[_KeyState]:
+        """Find out whether a key is absent, has a value, or has an entry that reads as a miss."""
+        # Only an entry with metadata can have invalidated tags or missing files. So first look at
+        # the flags, which is cheaper than reading the entry.
         peek = PeekOp((encoded_key,))
         yield peek
         if peek.flags[0] != ENVELOPE:
-            return None if peek.versions[0] else 0
+            return _KeyState(has_value=peek.versions[0] != 0)
+
         read = GetOp((encoded_key,), meta=True)
-        if (yield from self.read_entry(read)) is not None:
-            return None
-        return found.version if (found := read.found(0)) else 0
+        valid_entry = yield from self.read_entry(read)
+        if valid_entry is not None:
+            return _KeyState(has_value=True)
+
+        dead_entry = read.found(0)
+        if dead_entry is None:
+            return _KeyState(has_value=False)  # It has expired or was deleted since the peek.
+        return _KeyState(has_value=False, dead_version=dead_entry.version)
 
     def store_large_if(
         self,
@@ -853,40 +1051,35 @@ class Api:
     ) -> Procedure[int]:
         """Add, replace or compare-and-set a large value. Return its version, or 0 if refused.
 
-        Nothing is uploaded if the present entry already fails the condition. That check is skipped
-        for a CAS whose upload takes hardly longer. An ADD replaces an entry that reads as absent,
-        as in `add_entry`.
+        The value's files are uploaded first, and then the manifest that describes them is written
+        under the key if the condition holds. An ADD also replaces an entry that reads as a miss.
         """
-        found = None
-        if mode is not Mode.CAS or value.size_bytes > bytes_of(UNCHECKED_PIECES):
+        dead_version = None
+
+        # Avoid an upload that is sure to be refused, unless checking would take about as long.
+        is_quick_cas = mode is Mode.CAS and value.size_bytes <= bytes_of(MAX_UNCHECKED_PIECES)
+        if not is_quick_cas:
             read = GetOp((encoded_key,), meta=True)
             read.is_transfer = True
-            is_there = (yield from self.read_entry(read)) is not None
-            found = read.found(0)
-            if found is not None and (
-                (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
-            ):
+            valid_entry = yield from self.read_entry(read)
+            existing = read.found(0)
+            if existing is not None and mode is Mode.CAS and existing.version != expected:
                 return 0
+            if existing is not None and mode is Mode.ADD:
+                if valid_entry is not None:
+                    return 0
+                dead_version = existing.version
 
-        def commit(manifest: bytes) -> Procedure[int]:
-            version = 0
-            if mode is Mode.ADD and found is not None:
-                version = yield from _store_if(
-                    Mode.CAS,
-                    encoded_key,
-                    ttl_s,
-                    found.version,
-                    flags,
-                    manifest,
-                    attachment=attachment,
-                )
-            return version or (
-                yield from _store_if(
-                    mode, encoded_key, ttl_s, expected, flags, manifest, attachment=attachment
-                )
-            )
+        write = functools.partial(_store_entry_if, flags=flags, ttl_s=ttl_s, attachment=attachment)
 
-        return (yield from self.store.store_large(encoded_key, value, commit))
+        def store_manifest(manifest: bytes) -> Procedure[int]:
+            if dead_version is not None:
+                version = yield from write(Mode.CAS, encoded_key, manifest, expected=dead_version)
+                if version:
+                    return version
+            return (yield from write(mode, encoded_key, manifest, expected=expected))
+
+        return (yield from self.store.store_large(encoded_key, value, store_manifest))
 
     def store_if(
         self,
@@ -899,24 +1092,28 @@ class Api:
     ) -> Procedure[bool]:
         """Add, replace or compare-and-set a value, and return whether the condition held.
 
+        For a compare-and-set, ``expected`` is the version that the key must still have.
+
         Raises:
             Unavailable: The condition held, but the value could not be stored.
         """
-        metadata = Metadata(persist=persist)
         encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.prepare_entry(
-            *self.values.encode(value, encoded_key), metadata
-        )
+        data, flags = self.values.encode(value, encoded_key)
+        data, flags = yield from self.prepare_entry(data, flags, Metadata(persist=persist))
+
         version = yield from self.store_encoded_if(mode, encoded_key, data, flags, ttl, expected)
         return bool(version)
 
     def delete(self, key: Key, version: int | None) -> Procedure[bool]:
-        operation = DeleteOp((self.space.encode_key(key),), _version(version))
+        operation = DeleteOp((self.space.encode_key(key),), _checked_version(version))
         yield from self.unconfirmed.write_or_invalidate(operation)
         return operation.found[0]
 
     def delete_many(self, keys: Iterable[Key]) -> Procedure[int]:
-        operation = DeleteOp(tuple(dict.fromkeys(self.space.encode_keys(tuple(keys)))))
+        """Delete several keys, and return how many distinct keys had an entry."""
+        encoded_keys = self.space.encode_keys(tuple(keys))
+        distinct_keys = tuple(dict.fromkeys(encoded_keys))
+        operation = DeleteOp(distinct_keys)
         yield from self.unconfirmed.write_or_invalidate(operation)
         return sum(operation.found)
 
@@ -933,23 +1130,32 @@ class Api:
         ttl: TTL | Default,
         persist: bool | None = None,
     ) -> Procedure[int]:
-        fields = Incr(
-            self.space.encode_key(key),
-            integer("delta", delta),
-            None if initial is None else integer("initial", initial),
-            self.ttl_of(ttl),
+        """Atomically add ``delta`` to a counter, and return its new value.
+
+        A missing counter starts at ``initial``.
+
+        Raises:
+            KeyError: The counter is missing, and ``initial`` is None.
+            SerializationError: The key's value cannot be incremented.
+        """
+        arguments = Incr(
+            key=self.space.encode_key(key),
+            delta=integer("delta", delta),
+            initial=None if initial is None else integer("initial", initial),
+            ttl=self.ttl_of(ttl),
             persist=self.persists(persist),
         )
-        operation = IncrOp(fields)
+        operation = IncrOp(arguments)
         yield operation
+
         counter = operation.counter
         assert counter is not None
-        if not counter.integer and (counter.found or initial is not None):
+        if not counter.found and initial is None:
+            raise KeyError(key)
+        if not counter.integer:
             raise SerializationError(
                 f"the value of {key!r} is not an integer, was stored with tags, or would overflow"
             )
-        if not counter.found and initial is None:
-            raise KeyError(key)
         return counter.value
 
     # --- built from the others ------------------------------------------------------------------
@@ -966,12 +1172,11 @@ class Api:
         """
         operation = GetOp((encoded_key,))
         yield from (fetch or self.fetch)(operation)
+
         data = operation.datas[0]
-        return (
-            None
-            if data is None
-            else Just(self.values.decode(data, operation.flags[0], encoded_key))
-        )
+        if data is None:
+            return None
+        return Just(self.values.decode(data, operation.flags[0], encoded_key))
 
     def cached(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
         """Look up a value that the caller can recompute, and return None on a miss.
@@ -993,20 +1198,22 @@ class Api:
         """Cache a value that was computed after a miss. Return False if no value was stored.
 
         Another caller may have stored a value meanwhile. Ours replaces it, because ours may be from
-        after a delete that the other caller's computation has missed. But a usable *persistent*
-        value is kept: replacing it has to wait for the disk, and invalidates the whole ledger of a
-        disk that has failed. A retry keeps any usable value, which may be newer than its first try.
+        after a delete that the other caller's computation has missed. There are two exceptions:
 
-        Unlike a failed `put`, a failed fill leaves no old value to invalidate.
+        - A usable persistent value is kept. Replacing it has to wait for the disk, and if that disk
+          has failed, all its small persistent values would be invalidated.
+        - A retry keeps any usable value, which may be newer than our first attempt.
         """
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
         data, flags = yield from self.prepare_entry(data, flags, metadata)
-        write = functools.partial(_fill_entry, encoded_key, self.ttl_of(ttl), flags)
+        ttl_s = self.ttl_of(ttl)
 
         # The key is usually still absent. Only an upload costs enough to check that first.
-        if not isinstance(data, Large) and (version := (yield from write(None, data))):
-            return version != UNSTORED
+        if not isinstance(data, Large):
+            version = yield from _fill_entry(encoded_key, data, flags, ttl_s)
+            if version != 0:  # The key was absent.
+                return version != UNSTORED
 
         read = GetOp((encoded_key,), meta=True)
         read.is_transfer = isinstance(data, Large)
@@ -1016,27 +1223,46 @@ class Api:
         if is_protected and (yield from self._is_hit(read)):
             return True
 
-        def commit(entry: bytes) -> Procedure[int]:
-            version = 0
-            if old_entry is not None:
-                version = yield from write(old_entry.version, entry)
-            if not version:  # the old entry may have expired since it was read
-                version = yield from write(None, entry)
+        old_version = None if old_entry is None else old_entry.version
+        return (yield from self._fill_over(encoded_key, data, flags, ttl_s, old_version))
+
+    def _fill_over(
+        self,
+        encoded_key: bytes,
+        data: bytes | Large,
+        flags: int,
+        ttl_s: float | None,
+        old_version: int | None,
+    ) -> Procedure[bool]:
+        """Store a computed value if its key is absent, or still has the version ``old_version``.
+
+        Return whether the value was stored. Since the caller has had a miss, a failure leaves no
+        stale value to invalidate.
+        """
+
+        def store_entry(entry: bytes) -> Procedure[int]:
+            version = yield from _fill_entry(encoded_key, entry, flags, ttl_s, old_version)
+            if version == 0 and old_version is not None:
+                # The old entry may have expired since it was read.
+                version = yield from _fill_entry(encoded_key, entry, flags, ttl_s)
             return 0 if version == UNSTORED else version
 
         if not isinstance(data, Large):
-            return bool((yield from commit(data)))
+            version = yield from store_entry(data)
+            return bool(version)
+
         try:
-            return bool((yield from self.store.store_large(encoded_key, data, commit)))
+            version = yield from self.store.store_large(encoded_key, data, commit=store_entry)
         except NotKept as error:
             self.swallowed.note(error, "the value was not stored")
             return False
+        return bool(version)
 
     def _is_hit(self, read: GetOp) -> Procedure[bool]:
         """Return whether a completed read of one key has found a value that this client can use."""
         try:
             yield from self.unseal(read)
-            read.value(self.values, None)
+            read.value(self.values, default=None)  # Raises if the value cannot be decoded.
         except SerializationError:
             return False
         return read.datas[0] is not None
@@ -1067,7 +1293,8 @@ class Api:
             on_unreadable: Gets the error, in place of the log, if the value cannot be decoded.
 
         Returns:
-            None if `computes_despite` a failure, or if this client cannot decode the value.
+            The result of the read. None if this client cannot decode the value, or if the store
+            has failed and ``on_error`` allows computing instead.
         """
         try:
             return (yield from procedure)
@@ -1086,7 +1313,11 @@ class Api:
     ) -> Procedure[T]:
         """Run optional work, and return ``fallback`` if it fails, whatever ``on_error`` is.
 
-        ``consequence`` and ``subject`` go into the log, as in `Swallowed.note`.
+        Args:
+            procedure: The work.
+            fallback: The result after a failure.
+            consequence: What the failure means for the user, for the log.
+            subject: The name of the affected cached function, if any, for the log.
         """
         try:
             return (yield from procedure)
@@ -1105,63 +1336,110 @@ class Api:
 
     def swallow_if_allowed(self, error: TierclusterError) -> bool:
         """Return whether to treat this error as a miss instead of raising it; if so, record it."""
-        is_miss = (
-            self.options.computes_on_error
-            if isinstance(error, NotSigned)
-            else self.options.misses_on_error
-        )
-        if not is_miss or isinstance(error, NEVER_A_MISS):
+        if isinstance(error, NEVER_A_MISS):
             return False
-        self.swallowed.note(error)
-        return True
+
+        if isinstance(error, NotSigned):
+            # This is expected after a change of the secret, so only on_error="raise" reports it.
+            is_miss = self.options.computes_on_error
+        else:
+            is_miss = self.options.misses_on_error
+
+        if is_miss:
+            self.swallowed.note(error)
+        return is_miss
+
+
+def _drop_outdated_results(
+    entries: dict[int, Envelope], read: GetOp, check: TraceCheck
+) -> Procedure[None]:
+    """Remove the results of cached functions from ``entries`` whose inputs have changed.
+
+    Such a result is stored with a *trace*: a record of the inputs, such as files, that its function
+    has read. ``entries`` is keyed by the position of each entry's key in ``read``.
+    """
+    accepted_traces = set[bytes]()  # The results in a batch mostly have the same trace.
+    for index, entry in list(entries.items()):
+        trace = entry.metadata.trace
+        if not trace or trace in accepted_traces:
+            continue
+
+        is_unchanged = yield from check.accepts(read.keys[index], trace)
+        if not is_unchanged:
+            del entries[index]
+        elif check.is_lasting(trace):
+            accepted_traces.add(trace)
 
 
 def _compresses_well(data: Buffer, flags: int) -> bool:
-    """Return whether text or records would take twice the room as a file, which is uncompressed."""
+    """Return whether a sample from the middle of a serialized value compresses to under half."""
+    if flags in IN_SECTIONS:
+        return False  # Arrays are better left uncompressed, so that they can be mapped.
+
     middle = len(data) // 2
     sample = data[middle : middle + SAMPLE_BYTES]
-    return flags not in IN_SECTIONS and 2 * len(zlib.compress(sample, 1)) < SAMPLE_BYTES
+    compressed = zlib.compress(sample, level=1)
+    return 2 * len(compressed) < SAMPLE_BYTES
 
 
-def _store_if(
+def _store_entry_if(
     mode: Mode,
     encoded_key: bytes,
-    ttl_s: float | None,
-    expected: int,
-    flags: int,
     data: bytes,
+    *,
+    flags: int,
+    ttl_s: float | None,
+    expected: int = 0,
     attachment: Attachment | None = None,
 ) -> Procedure[int]:
-    operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
-    operation.attachments = (attachment,) if attachment else ()
-    operation.is_fill = attachment is not None  # only the result of a function has one
-    yield operation
-    if operation.versions[0] == UNSTORED:
+    """Send one add, replace or compare-and-set. Return the new version, or 0 if it was refused.
+
+    ``expected`` is the version for a compare-and-set. ``attachment`` is a second entry, which is
+    stored only if this one is.
+
+    Raises:
+        Unavailable: The condition held, but the store had no room for the entry.
+    """
+    write = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
+    if attachment is not None:
+        write.attachments = (attachment,)
+        # Only the results of cached functions have attachments, and the store may decline those.
+        write.is_fill = True
+    yield write
+
+    version = write.versions[0]
+    if version == UNSTORED:
         raise Unavailable(NO_ROOM)
-    return operation.versions[0]
+    return version
 
 
 def _fill_entry(
-    encoded_key: bytes, ttl_s: float | None, flags: int, replaced: int | None, data: bytes
+    encoded_key: bytes,
+    data: bytes,
+    flags: int,
+    ttl_s: float | None,
+    replaced_version: int | None = None,
 ) -> Procedure[int]:
-    """Store a computed entry in place of the version ``replaced``, or of no entry if that is None.
+    """Store a computed entry if the key has ``replaced_version``, or by default if it is absent.
 
     Returns:
         The new version, 0 if the key has another entry, or UNSTORED if the store has declined it.
     """
-    mode = Mode.ADD if replaced is None else Mode.CAS
-    operation = FillOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, replaced or 0)
-    yield operation
-    return operation.versions[0]
+    mode = Mode.ADD if replaced_version is None else Mode.CAS
+    expected = replaced_version or 0
+    write = FillOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
+    yield write
+    return write.versions[0]
 
 
-def _place_of(found: Fetched) -> str:
-    if found.place not in PLACES:
-        raise ProtocolError(f"a value was found in an unknown place: {found.place}")
-    return PLACES[found.place]
+def _tier_name(result: Fetched) -> str:
+    """Return the name of the tier in which a value was found, as users see it."""
+    if result.place not in TIER_NAMES:
+        raise ProtocolError(f"a value was found in an unknown place: {result.place}")
+    return TIER_NAMES[result.place]
 
 
-def _version(version: int | None) -> int | None:
+def _checked_version(version: int | None) -> int | None:
     return None if version is None else integer("version", version)
 
 
@@ -1174,8 +1452,8 @@ class Tags:
     The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
     failure) invalidates all entries that name it, because the next token is a new one.
 
-    So an owner refuses to replace a token that an absent disk may bring back. Writers then use the
-    tag's *spare* token, and `invalidate` removes both.
+    A node refuses to replace a token that an offline disk may bring back. Writers then use a second
+    token for the tag, its *fallback* token, and `invalidate` removes both.
     """
 
     # Why this suffices: docs/design/calls.md#tags.
@@ -1206,120 +1484,162 @@ class Tags:
     def add_tokens_by_id(
         self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
-        """Return ``given`` plus the validity token of each tag id, creating missing tokens.
+        """Return ``given`` plus the current token of each tag, creating the missing tokens.
 
-        The tokens are in the order of ``ids``. If a tag's usual token cannot be created, its
-        fallback token is used. The result is None if that fails too.
+        A token is a random value that invalidating its tag removes.
+
+        Args:
+            ids: The ids of the tags. The tokens will be in the same order.
+            given: The entry's other metadata.
+            persist: Whether new tokens must survive a crash.
+
+        Returns:
+            The new metadata, or None if some token could not be stored in TAG_TRIES attempts.
         """
-        known = yield from self._tokens(ids, meta=persist)
+        tokens = yield from self._read_tokens(ids, meta=persist)
+
         for _ in range(TAG_TRIES):
-            missing = dict.fromkeys(tag for tag in ids if tag not in known)
-            if not missing:
+            missing_ids = list(dict.fromkeys(tag_id for tag_id in ids if tag_id not in tokens))
+            if not missing_ids:
                 return given._replace(
-                    tokens=tuple((tag, known[tag].data) for tag in ids),
-                    has_persistent_tokens=all(token.is_persistent for token in known.values()),
+                    tokens=tuple((tag_id, tokens[tag_id].data) for tag_id in ids),
+                    has_persistent_tokens=all(token.is_persistent for token in tokens.values()),
                 )
-            yield from self._make(
-                missing, (RAW | PERSISTENT) if persist else RAW, is_fill=given.is_optional
-            )
-            known.update((yield from self._tokens(missing, meta=persist)))
-            ids = [tag if tag in known else fallback_tag_id(tag) for tag in ids]
+
+            # Read the tokens back, because another writer may have created them first.
+            yield from self._create_tokens(missing_ids, persist=persist, is_fill=given.is_optional)
+            tokens |= yield from self._read_tokens(missing_ids, meta=persist)
+
+            # A node refuses to create a token if an offline disk may still have the old one.
+            ids = [tag_id if tag_id in tokens else fallback_tag_id(tag_id) for tag_id in ids]
         return None
 
-    def _make(self, ids: Collection[bytes], flags: int, *, is_fill: bool) -> Procedure[None]:
+    def _create_tokens(
+        self, ids: Collection[bytes], *, persist: bool, is_fill: bool
+    ) -> Procedure[None]:
+        """Store a new random token for each of these tags, unless the tag already has one."""
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, bytes((flags,)) * len(ids), None)
+        token_flags = RAW | PERSISTENT if persist else RAW
+        flags = bytes([token_flags] * len(ids))
+
+        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, flags, ttl=None)
         add.is_fill = is_fill
         yield add
 
     def persist(self, tokens: Tokens) -> Procedure[None]:
-        """Make these validity tokens of tags survive a crash, unless they were invalidated."""
-        # A plain write could undo an invalidation:
-        # 1. We read the token.
-        # 2. Another client invalidates the tag, which deletes the token.
-        # 3. We store the token again, and all entries that name it are valid once more.
-        # A compare-and-set fails in step 3. It needs no second try: a token changes only by its
-        # removal, or because another writer has made it persistent.
-        ours = set(tokens)
-        known = yield from self._tokens(dict(tokens), meta=True)
+        """Make the tokens of these tags survive a crash, unless the tags were invalidated.
+
+        Args:
+            tokens: Pairs of a tag's id and the token that the caller has read for the tag.
+
+        Raises:
+            Unavailable: The store has no room for the tokens.
+        """
+        our_tokens = set(tokens)
+        distinct_ids = list(dict.fromkeys(tag_id for tag_id, _ in tokens))
+        stored_tokens = yield from self._read_tokens(distinct_ids, meta=True)
         volatile = {
-            tag: found
-            for tag, found in known.items()
-            if (tag, found.data) in ours and not found.is_persistent
+            tag_id: token
+            for tag_id, token in stored_tokens.items()
+            if (tag_id, token.data) in our_tokens and not token.is_persistent
         }
         if not volatile:
             return
-        datas = [found.data for found in volatile.values()]
-        flags = bytes((RAW | PERSISTENT,)) * len(volatile)
-        write = OnceStoreOp(Mode.CAS, self.encode_keys(volatile), datas, flags, None)
-        write.each_expected = [found.version for found in volatile.values()]
-        write.ttls = [found.ttl for found in volatile.values()]
+
+        # Use a compare-and-set. If another client has just invalidated a tag, a plain write would
+        # bring its token back, and with it all the invalidated entries. A refused write needs no
+        # retry: the token is then either gone, or was made persistent by another writer.
+        datas = [token.data for token in volatile.values()]
+        flags = bytes([RAW | PERSISTENT] * len(volatile))
+        write = OnceStoreOp(Mode.CAS, self.encode_keys(volatile), datas, flags, ttl=None)
+        write.each_expected = [token.version for token in volatile.values()]
+        write.ttls = [token.ttl for token in volatile.values()]
         yield write
+
         if UNSTORED in write.versions:
             raise Unavailable(NO_ROOM)
 
     def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + tag for tag in ids)
 
-    def _tokens(
+    def _read_tokens(
         self, ids: Collection[bytes], until: float = inf, *, meta: bool = False
     ) -> Procedure[dict[bytes, Fetched]]:
-        """Read the current validity token of each tag id that has one.
+        """Return the current token of each of these tags that has one, by tag id.
 
         The read bypasses the in-process cache, whose copies may lag.
+
+        Args:
+            ids: The ids of the tags.
+            until: The deadline, in monotonic seconds.
+            meta: Also fetch the version, TTL and persistence of each token.
         """
         if not ids:
             return {}
-        get = GetOp(self.encode_keys(ids), meta)
-        get.until = until
-        yield get
-        return {tag: found for at, tag in enumerate(ids) if (found := get.found(at))}
+
+        read = GetOp(self.encode_keys(ids), meta)
+        read.until = until
+        yield read
+
+        tokens = {}
+        for index, tag_id in enumerate(ids):
+            token = read.found(index)
+            if token is not None:
+                tokens[tag_id] = token
+        return tokens
 
     def invalidate(self, tag: Key) -> Procedure[int]:
-        (usual,) = tag_ids((tag,))
-        keys = self.encode_keys((usual, fallback_tag_id(usual)))
-        yield from self._unconfirmed.write_or_invalidate(DeleteOp(keys))
+        """Invalidate all entries with this tag, by deleting both of its tokens. Always return 1."""
+        (tag_id,) = tag_ids([tag])
+        token_keys = self.encode_keys([tag_id, fallback_tag_id(tag_id)])
+        yield from self._unconfirmed.write_or_invalidate(DeleteOp(token_keys))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------
 
     def filter_valid(
-        self, sealed: Mapping[int, bytes], until: float
+        self, stored: Mapping[int, bytes], until: float
     ) -> Procedure[dict[int, Envelope]]:
         """Parse stored values with metadata, and return those that no tag has invalidated.
 
+        A value is stored with the token that each of its tags had at the time. It is valid if all
+        its tags still have those tokens.
+
         Args:
-            sealed: The stored bytes of values with metadata, by index.
+            stored: The stored bytes of values with metadata, by index.
             until: The deadline, in monotonic seconds.
         """
-        opened = {index: _opened(data) for index, data in sealed.items()}
-        ids = {tag for envelope in opened.values() for tag, _ in envelope.metadata.tokens}
+        entries = {index: _parse_envelope(data) for index, data in stored.items()}
+        ids = {tag_id for entry in entries.values() for tag_id, _ in entry.metadata.tokens}
         if not ids:
-            return opened
-        known = yield from self._tokens(ids, until)
-        return {
-            index: envelope
-            for index, envelope in opened.items()
-            if all(
-                tag in known and known[tag].data == token for tag, token in envelope.metadata.tokens
+            return entries
+
+        current = yield from self._read_tokens(ids, until)
+        valid_entries = {}
+        for index, entry in entries.items():
+            is_valid = all(
+                tag_id in current and current[tag_id].data == token
+                for tag_id, token in entry.metadata.tokens
             )
-        }
+            if is_valid:
+                valid_entries[index] = entry
+        return valid_entries
 
 
-def _take_sealed(read: GetOp) -> dict[int, bytes]:
+def _remove_values_with_metadata(read: GetOp) -> dict[int, bytes]:
     """Remove the values that carry metadata from a read, and return them by key index.
 
     They count as misses until the caller has checked their tags and put them back.
     """
-    taken: dict[int, bytes] = {}
+    removed: dict[int, bytes] = {}
     for index, data in enumerate(read.datas):
         if data is not None and read.flags[index] == ENVELOPE:
-            taken[index] = data
+            removed[index] = data
             read.datas[index] = None
-    return taken
+    return removed
 
 
-def _opened(sealed: bytes) -> Envelope:
+def _parse_envelope(sealed: bytes) -> Envelope:
     """Split stored bytes into metadata and value.
 
     Malformed bytes are passed on unchanged, so that the error is raised when the value is decoded.
@@ -1348,46 +1668,61 @@ class Swallowed:
 
     Attributes:
         unconfirmed: The invalidations that are pending because of such errors.
-        gate: The circuit breaker. It logs an outage itself, so those errors are only counted here.
+        circuit_breaker: It logs an outage itself, so the errors of an outage are only counted here.
     """
 
     def __init__(
-        self, unconfirmed: Unconfirmed | None = None, gate: CircuitBreaker | None = None
+        self, unconfirmed: Unconfirmed | None = None, circuit_breaker: CircuitBreaker | None = None
     ) -> None:
-        self.circuit_breaker = gate or CircuitBreaker()
+        self.circuit_breaker = circuit_breaker or CircuitBreaker()
         self.unconfirmed = unconfirmed or Unconfirmed()
         self._counts: Counter[str] = Counter()
-        self._last: dict[str, float] = {}  # by the subject and the error's name
+        self._last_seen_at: dict[tuple[str, str], float] = {}  # by subject and error name
 
     def note(
         self, error: TierclusterError, consequence: str = "returned as a miss", subject: str = ""
     ) -> None:
-        """Count a hidden error, and log it if it is the first of its kind in a burst.
+        """Count a hidden error, and log it unless one of its kind occurred in the last QUIET_S.
 
         Args:
             error: The error that the caller will not see.
             consequence: What happened instead of raising, for the log.
-            subject: The affected cached function, if any. Each function has its own bursts.
+            subject: The affected cached function, if any. Each function's errors are logged
+                separately.
         """
         # Break the reference cycle that would keep the call's arguments alive.
         error.__traceback__ = None
+
         now = monotonic()
-        name = public_name(error)
-        what = f"{subject}: {name}" if subject else name
+        error_name = public_name(error)
         with fork_lock():
-            self._counts[name] += 1
+            self._counts[error_name] += 1
             if isinstance(error, Unlogged):
                 return
-            is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
-            self._last[what] = now
-        if is_first and not (self.circuit_breaker.is_open and isinstance(error, OUTAGE_ERRORS)):
-            start = f"{abridged(subject, MAX_TITLE_CHARS)}: {name}: " if subject else f"{name}: "
-            # A function's errors need the room for their advice.
-            more = "" if subject else "; further errors are only counted in client.stats()"
-            end = f" ({consequence}{more})"
-            text = abridged(" ".join(str(error).split()), MAX_WARNING_CHARS - len(start + end))
-            _log.warning("%s%s%s", start, text, end)
+            last_seen_at = self._last_seen_at.get((subject, error_name))
+            self._last_seen_at[subject, error_name] = now
+
+        is_repetition = last_seen_at is not None and now - last_seen_at < QUIET_S
+        is_known_outage = self.circuit_breaker.is_open and isinstance(error, OUTAGE_ERRORS)
+        if not is_repetition and not is_known_outage:
+            _log_swallowed_error(error, consequence, subject)
 
     def counts(self) -> dict[str, int]:
         with fork_lock():
             return dict(self._counts)
+
+
+def _log_swallowed_error(error: TierclusterError, consequence: str, subject: str) -> None:
+    """Log ``subject: Error: message (consequence)`` on one line, shortening a long message."""
+    error_name = public_name(error)
+    if subject:
+        # The errors of a cached function contain advice, so leave as much room as possible for it.
+        prefix = f"{abridged(subject, MAX_TITLE_CHARS)}: {error_name}: "
+        suffix = f" ({consequence})"
+    else:
+        prefix = f"{error_name}: "
+        suffix = f" ({consequence}; further errors are only counted in client.stats())"
+
+    single_line = " ".join(str(error).split())
+    message = abridged(single_line, MAX_WARNING_CHARS - len(prefix) - len(suffix))
+    _log.warning("%s%s%s", prefix, message, suffix)

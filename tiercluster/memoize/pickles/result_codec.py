@@ -197,7 +197,7 @@ class ResultCodec(ValueCodec):
         return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
 
     def _assemble_entry(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
-        """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
+        """Leave large arrays uncopied. `Api.build_entry` joins them if not stored as a file."""
         total_bytes = sum(map(len, buffers))
         are_buffers_large = total_bytes >= len(buffers) * MIN_UNJOINED_BYTES
         if are_buffers_large and total_bytes <= self.max_entry_bytes:
