@@ -360,8 +360,9 @@ class BatchedCalls(CachedCalls):
 
         Args:
             batch: The arguments. In each returned call, the item replaces the list.
-            shared_call: The result of `_derive_shared_call`.
-            mode: The `torch_mode` of the caller's thread, which may not be this thread.
+            shared_call: The part of the key that all items have in common.
+            mode: PyTorch's settings, such as ``no_grad``, which are part of the key. They are
+                passed in because they are per thread, and this may run in a worker thread.
         """
         calls = [Call(args, kwargs) for args, kwargs in batch.arguments_per_item()]
         calls_and_items = zip(calls, batch.values_to_hash(self.tracking.ignored), strict=True)
@@ -556,6 +557,7 @@ class BatchedCalls(CachedCalls):
             if not missing_index_by_key:
                 return
 
+            # The keys contain the project's name, so derive them again for the former name.
             missing_batch = batch.select(list(missing_index_by_key.values()))
             former_keys = yield from former._derive_keys(missing_batch)
             former_rows = yield from former._read_rows(former_keys.item_calls, started_at)
@@ -574,7 +576,12 @@ class BatchedCalls(CachedCalls):
                 return
 
     def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
-        """Read the cached rows by key, in bulk reads whose size adapts to their speed."""
+        """Read the cached rows by key, in bulk reads whose size adapts to their speed.
+
+        Args:
+            calls: A call for each item, with its key.
+            called_at: The monotonic time at which the lookup began, for the statistics.
+        """
         values: dict[Key, Any] = {}
         read_size = MIN_READ_SIZE
         position = 0
@@ -588,9 +595,11 @@ class BatchedCalls(CachedCalls):
 
         # A custom key may hold a value that some other code has stored, which counts as a miss.
         cached_rows = {key: value for key, value in values.items() if rows.is_row(value)}
+
         if cached_rows:
             overhead_s = monotonic() - called_at
-            self._hits.add(self._catalog.keys, calls[0].version, overhead_s, *cached_rows)
+            hit_keys = cached_rows.keys()
+            self._hits.add(self._catalog.keys, calls[0].version, overhead_s, *hit_keys)
         return cached_rows
 
     def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
@@ -639,26 +648,35 @@ class BatchedCalls(CachedCalls):
         if mode != switches.OFF:
             second_lookup = self._look_up_again(batch, missed_keys, mode)
             lookup = yield from ignoring_bugs(second_lookup, self.caveats)
-        if lookup is None:
+
+        if lookup is None:  # caching is off, or the items have no keys
             result = yield Compute(batch.bind(self._function))
             return self._split_result(result, batch)
 
         keys = lookup.keys
-        rows_by_key = lookup.cached_rows
-        missing_indexes = [index for index, key in enumerate(keys) if key not in rows_by_key]
-        if missing_indexes:
-            missing_batch = batch.select(missing_indexes)
-            missing_calls = [lookup.item_calls[index] for index in missing_indexes]
-            compute = self._compute_and_store_rows(
-                missing_batch, lookup.shared_call, missing_calls, mode, total_missing
-            )
-            fallback = partial(self._rows_after_bug, missing_batch, mode)
-            new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
-
-            for index, row in zip(missing_indexes, new_rows, strict=True):
-                rows_by_key[keys[index]] = row
-
+        new_rows = yield from self._compute_uncached_items(batch, lookup, mode, total_missing)
+        rows_by_key = lookup.cached_rows | new_rows
         return [rows_by_key[key] for key in keys]
+
+    def _compute_uncached_items(
+        self, batch: Batch, lookup: _Lookup, mode: str, total_missing: int
+    ) -> Procedure[dict[Key, Row]]:
+        """Compute and store the rows that ``lookup`` has not found, and return them by key."""
+        indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
+        if not indexes:
+            return {}
+
+        missing_batch = batch.select(indexes)
+        missing_calls = [lookup.item_calls[index] for index in indexes]
+        missing_keys = [call.key for call in missing_calls]
+
+        compute = self._compute_and_store_rows(
+            missing_batch, lookup.shared_call, missing_calls, mode, total_missing
+        )
+        # If this library fails internally, the user still gets the rows, uncached.
+        fallback = partial(self._rows_after_bug, missing_batch, mode)
+        new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
+        return dict(zip(missing_keys, new_rows, strict=True))
 
     def _rows_after_bug(self, batch: Batch, mode: str, result: Just | None) -> Procedure[list[Row]]:
         args, kwargs = batch.arguments()
@@ -709,6 +727,7 @@ class BatchedCalls(CachedCalls):
             item_calls = [choice.call for choice in choices]
         whole_call = shared_call.including(item_calls)
 
+        # `CacheFill` reserves the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
             can_store_any = any(item_metadata)

@@ -300,6 +300,7 @@ class CachedCalls:
 
     def _reason_to_keep_caching(self) -> KeepReason | None:
         """Return why the function must stay cached even if that is slower than running it."""
+        # These options show that the user wants more from the cache than speed.
         if self._persist:
             return KeepReason.PERSIST
         if self._lock is not None:
@@ -307,8 +308,9 @@ class CachedCalls:
         if self._ttl_s is not None:
             return KeepReason.TTL
 
-        with_and_without_decorators = (self._function, innermost(self._function))
-        if any(inspect.iscoroutinefunction(function) for function in with_and_without_decorators):
+        # An async function probably calls a service, which may cost money.
+        undecorated = innermost(self._function)
+        if inspect.iscoroutinefunction(self._function) or inspect.iscoroutinefunction(undecorated):
             return KeepReason.ASYNC
         return None
 
@@ -676,11 +678,11 @@ class CachedCalls:
         if mode != switches.OFF:
             call = yield from self._try_deriving_key(self._derive_call(args, kwargs))
 
-        if call is None:
+        if call is None:  # caching is off, or the call has no key
             yield from self.invalidate(args, kwargs)
             return (yield from self._run_uncached(args, kwargs))
 
-        record_files(call.keyed_paths)
+        record_files(call.keyed_paths)  # a cached function that calls this one depends on them too
         has_default_key = bool(call.group)
         return (yield from self._recompute(call, delete_other_versions=has_default_key))
 
@@ -728,6 +730,8 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
+        # A delete that makes up for a failed write counts as an invalidation, and is recorded as
+        # one. Otherwise the new results are in place, and a plain delete of the others is enough.
         if unreplaced_keys:
             yield from self._delete_keys(unreplaced_keys + other_variant_keys)
         elif other_variant_keys:
@@ -780,8 +784,9 @@ class CachedCalls:
 
         pruning = Pruning(self._api, self._keys.prefix)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
-        self._catalog.forget_version()
+        self._catalog.forget_version()  # its description may be gone, and must be stored again
 
+        # A script may also have results from before its project was renamed.
         former_names = yield from self._former_names.find()
         for former in self._under_names(former_names):
             count += yield from former.prune(older_than, is_dry=is_dry)
@@ -799,15 +804,16 @@ class CachedCalls:
         self._former_names.reset()
 
     def _clear_results(self) -> Procedure[int]:
-        """Invalidate the results and claims for all arguments, and no other keys.
-
-        They are found by a shared tag, by the pattern of the key template, or by the prefix of the
-        default keys.
-        """
+        """Invalidate the function's results for all arguments, and no other keys."""
+        # A key function can return any key, so all its results carry a tag for this purpose.
         if self._keys.own_tag is not None:
             return self._api.tags.invalidate(self._keys.own_tag)
+
+        # A key template such as "user:{id}" gives a pattern that the keys match.
         if self._keys.pattern is not None:
             return scans.delete_selected(self._api, self._keys.pattern.selector(self._api.space))
+
+        # A default key has the form PREFIX{ARGUMENTS}...
         return scans.delete_prefix(self._api, self._keys.prefix + "{")
 
     # --- explanations and listings ----------------------------------------------------------------
@@ -1030,9 +1036,10 @@ class CallLoader:
             new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
             new_call = yield from complete_key(self._keys, new_call)
             new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
-        except (UncheckableInput, SerializationError):
+        except (UncheckableInput, SerializationError):  # there is no new key, so keep the old one
             return False
 
+        # A call has several numbered keys (variants). Keep the number, to compare like with like.
         new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
         if new_call.key == old_call.key:
             return False
@@ -1051,12 +1058,13 @@ class CallLoader:
         run = begin_run(self._keys, call)
         function = partial(self._decorated.function, *call.args, **call.kwargs)
 
+        # If the key was slow to derive, a precise run time is needed to tell whether caching pays.
         stopwatch = Stopwatch(is_thorough=call.check_s > NOTICEABLE_CHECK_S)
         started_at = monotonic()
         with lock_state.while_function_runs():
             value = yield from run.compute(Compute(function))
         cost_s = monotonic() - started_at
-        busy_s = stopwatch.busy_s(cost_s)
+        busy_s = stopwatch.busy_s(cost_s)  # the time that it would take on an idle machine
         call.run_times = cost_s, busy_s
 
         if metadata is None:
@@ -1072,7 +1080,7 @@ class CallLoader:
         except TierclusterError as error:
             return self._context.report_not_stored(value, error)
 
-        if self._mode != switches.REFRESH:  # a refresh is meant to recompute
+        if self._mode == switches.ON:  # a refresh is meant to recompute, so it needs no warning
             yield from self._decorated.costly_misses.warn_if_recomputed([call], cost_s)
 
         metadata = metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace)

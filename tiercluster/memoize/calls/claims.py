@@ -122,7 +122,7 @@ class Claim:
         The store adds the placeholder only if the call has no result at all, not even for other
         input files.
         """
-        read.claim = self.token
+        read.claim = self.token  # asks the store to add a placeholder with this token on a miss
         self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
@@ -131,13 +131,15 @@ class Claim:
             self.has_failed = True
             raise
         except BaseException:
-            # The caller was interrupted, perhaps because the cluster hangs. So try only briefly.
+            # The caller was interrupted, so remove the placeholder. The reason may be that the
+            # cluster hangs, so try only briefly.
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
             self.state = State.UNCLAIMED
-            if read.claimed:  # this is the version of the new placeholder
-                _record_placeholder_versions([self], read, [read.claimed])
+            placeholder_version = read.claimed  # 0 unless the store has added our placeholder
+            if placeholder_version:
+                _record_placeholder_versions([self], read, [placeholder_version])
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Reserve another key instead of the current one, and return whether that succeeded.
@@ -456,8 +458,8 @@ def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -
         yield write
         have_all_nodes_answered = True
     finally:
-        # Even if one node fails, the others may have stored their entries. A version of 0 means
-        # "rejected" only if the node has answered.
+        # Even if one node fails, the others may have stored their entries. Each key gets its new
+        # version, UNSTORED if there was no room, or 0 if it was rejected or got no answer.
         for claim, new_version in zip(claims, write.versions, strict=True):
             if new_version not in (0, UNSTORED):
                 claim.state = State.STORED

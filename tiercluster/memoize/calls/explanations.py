@@ -367,6 +367,7 @@ class Explainer:
         records = sorted(records, key=preference, reverse=True)
         code_changes = yield from self._find_code_changes(call, records)
 
+        # List the differences from each record, and take the shortest list.
         inputs = shorten_digests(call.inputs)
         differences = [
             _changed_call_inputs(record, inputs, python) + code_changes[record.version]
@@ -383,7 +384,7 @@ class Explainer:
         Each version takes a request, so those beyond `MAX_COMPARED_VERSIONS` are left out.
         """
         python = python_release_of(call.version)
-        symbols = shorten_digests(self._keys.scheme.symbols(call))
+        symbols = shorten_digests(self._keys.scheme.symbols(call))  # a hash per function and global
 
         changes: dict[str, list[str]] = {call.version: []}
         for record in records:
@@ -397,7 +398,7 @@ class Explainer:
             elif len(changes) <= MAX_COMPARED_VERSIONS:
                 old_symbols = yield from self.catalog.read_symbols(version)
                 changed = _changed_labels(old_symbols, symbols) if old_symbols else []
-                changes[version] = changed or ["its code or globals"]
+                changes[version] = changed or ["its code or globals"]  # if the details are lost
         return changes
 
 

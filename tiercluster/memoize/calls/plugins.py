@@ -292,6 +292,7 @@ class PluginInputs:
         requested_script_files = _paths_of(plugins) & script_files
         self._record_source_files(_paths_of(loaded_code) | requested_script_files)
 
+        # What a plugin read while it was first imported affects every later run, too.
         for path in _import_time_reads.paths:
             self._watch.record_read(path, Caller.USER)
         for name in _import_time_reads.variables:
@@ -369,9 +370,14 @@ class PluginInputs:
         *,
         with_source: bool,
     ) -> Reach:
-        """Find the code and variables that plugins use, starting at the callables in ``words``.
+        """Find the code and variables that plugins may use, by the same analysis as for a key.
 
-        With ``with_source``, also start at everything else in each module's source file.
+        Args:
+            plugins: The modules and definitions to analyze.
+            namespaces: The globals of each.
+            words: The names that the call mentions. In a module, the analysis starts at the
+                functions and classes with these names.
+            with_source: Whether to start at everything else in each module's source file, too.
         """
         entry_points = []
         for plugin in sorted(plugins, key=str):
@@ -383,6 +389,7 @@ class PluginInputs:
             source = read_or_empty(plugin.path) if with_source else b""
             entry_points.append(_EntryPoint(plugin, tuple(names), source))
 
+        # The analysis works on functions. They are built only if its result is not cached yet.
         def build_functions() -> list[FunctionType | None]:
             return [entry.to_function(namespaces[entry.plugin]) for entry in entry_points]
 
@@ -413,24 +420,23 @@ class PluginInputs:
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
-    """Return False if libraries only asked for modules that the key already uses.
+    """Return whether modules that were imported by name may run code that is not in the key.
 
-    Such requests are common: `torch.compile` asks for the module of each function that it compiles,
-    and `importlib.resources` for a package whose data it reads.
+    Often they cannot. `torch.compile` imports the module of each function that it compiles, and
+    `importlib.resources` a package whose data it reads, but the key already covers those.
     """
-    files_used_by_key = {slashed(code.co_filename) for code in strings.codes}
+    covered_files = {slashed(code.co_filename) for code in strings.codes}
     for directory in strings.package_directories:
-        files_used_by_key.add(f"{slashed(directory)}/__init__.py")
+        covered_files.add(f"{slashed(directory)}/__init__.py")
 
-    # A string such as "models.Net" may select code in such a module that the key does not cover.
-    harmless_files = files_used_by_key - _module_files_named_by(_dotted_strings(strings))
+    # The key covers only parts of those files. A string such as "models.Net" may select another.
+    covered_files -= _module_files_named_by(_dotted_strings(strings))
 
-    return any(
-        isinstance(plugin, Definition)
-        or plugin.path not in harmless_files
-        or _was_loaded_by_run(plugin)
-        for plugin in plugins
-    )
+    for plugin in plugins:
+        is_covered = isinstance(plugin, ModuleFile) and plugin.path in covered_files
+        if not is_covered or _was_loaded_by_run(plugin):
+            return True
+    return False
 
 
 def _is_certainly_plugin(code: Plugin) -> bool:
@@ -475,7 +481,7 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
 
     The script is omitted, and so are the packages whose source files are all in the call's key.
     """
-    # A plugin that was run by `runpy`, or that is a single definition, has no module of its own.
+    # Start with minimal globals, since a plugin that `runpy` has run is not in `sys.modules`.
     namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
 
     for module in list(sys.modules.values()):
@@ -483,11 +489,12 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if not path:
             continue
 
-        package = user_package_of(module)
-        if not package or package == SCRIPT or call.has_source_of(package):
-            namespaces.pop(ModuleFile(path), None)
-        else:
+        package = user_package_of(module)  # Libraries have none.
+        is_wanted = package and package != SCRIPT and not call.has_source_of(package)
+        if is_wanted:
             namespaces[ModuleFile(path)] = globals_in(module)
+        else:
+            namespaces.pop(ModuleFile(path), None)
     return namespaces
 
 

@@ -167,10 +167,11 @@ class CacheFill:
 
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Reserve the keys, run the function, and store its results. Return each call's outcome."""
-        # The previews of the arguments come first, because the function may change its arguments.
+        # Format the arguments for listings now, because the function may change them.
         previews = self._preview_calls()
 
         metadata = yield from self._prepare()
+
         computation = compute(metadata)
         if self._backup_claims:  # another caller is computing some of the same results
             backups = list(self._backup_claims.values())
@@ -178,6 +179,7 @@ class CacheFill:
             computation = claims.withdraw_on_error(backups, computation)
         results = yield from computation
 
+        # ``outcomes`` starts with the results that cannot be stored. Storing adds the others.
         encoded_results, outcomes = yield from self._encode_all(results)
         writes = self._build_writes(encoded_results, previews)
 
@@ -196,7 +198,7 @@ class CacheFill:
     # --- before the run ---------------------------------------------------------------------------
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
-        """Reserve the keys and read their tags' tokens, to detect invalidations during the run.
+        """Reserve the keys and read their tags, so that an invalidation during the run is noticed.
 
         Return the metadata to store with each call's result, or None where either step failed.
         """
@@ -278,8 +280,9 @@ class CacheFill:
     ) -> Procedure[dict[int, Storable]]:
         """Select the results that cannot be stored under the key that another caller reserved.
 
-        A result can stay there only if that reservation is intact, and the result depends on no
-        files or variables. Otherwise it may be useless to that caller, who has no other key.
+        We may use that key only if the reservation still stands, and our result is good for the
+        other caller, too. That is certain only if it depends on no files or variables, which may
+        differ there.
         """
         candidates = [
             self._claims[index]
@@ -325,7 +328,7 @@ class CacheFill:
         encoded_results = []
         outcomes = {}
         for index, result in enumerate(results):
-            if isinstance(result, Outcome):
+            if isinstance(result, Outcome):  # it has already been decided not to store this one
                 outcomes[index] = result
                 continue
 
@@ -335,7 +338,8 @@ class CacheFill:
                     encoded_results.append(self._encode(index, result))
                     continue
 
-                # The key has changed, because the function wrote a file that is part of it.
+                # The key is no longer the one that we reserved, because the function wrote a file
+                # that is part of it. The result can be stored only if the new key can be reserved.
                 moved_call = yield from self._move_claim(claim, result.call)
                 if moved_call is None:
                     outcomes[index] = Outcome(result.value, Status.NOT_STORED)

@@ -240,7 +240,7 @@ class DefaultKeyRun:
         self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
     ) -> Procedure[None]:
         """Store which of the user's modules the run imported, for `repeat_earlier_imports`."""
-        if self._modules_before is None:
+        if self._modules_before is None:  # The function's code imports nothing that is not loaded.
             return
 
         new_modules = []
@@ -254,7 +254,7 @@ class DefaultKeyRun:
 
     def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
         """Derive the key again, so that it covers the modules that the function has imported."""
-        if self._modules_before is None:
+        if self._modules_before is None:  # We cannot tell which modules are new.
             raise error
 
         extended_call = self._scheme.rederive_after_imports(self._call, error, self._modules_before)
@@ -331,9 +331,12 @@ class DefaultKeyRun:
         if SERVICE_VARIABLES.is_empty:
             return
 
-        for reach in call.reaches:
-            possible_libraries = reach.names.read | reach.names.identifiers
-            for name in SERVICE_VARIABLES.recall(reach.definitions.functions, possible_libraries):
+        # Such variables are remembered both by function and by library. Any name that the code uses
+        # may be that of a library.
+        for reachable_code in call.reaches:
+            functions = reachable_code.definitions.functions
+            possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
+            for name in SERVICE_VARIABLES.recall(functions, possible_libraries):
                 self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
     def _environment_values(self) -> Iterator[str]:
@@ -346,9 +349,9 @@ class DefaultKeyRun:
 
     def _find_caveats(self, call: Call) -> Iterator[Caveat]:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
-        # The function changed a global that it also reads.
-        for reach in call.reaches_after or call.own_reaches:
-            for caveat in reach.warnings.general:
+        # The function changed a global that it also reads. Prefer the analysis made after the run.
+        for analyzed_code in call.reaches_after or call.own_reaches:
+            for caveat in analyzed_code.warnings.general:
                 if caveat.what == OWN_CHANGE:
                     yield caveat
 
@@ -361,9 +364,9 @@ class DefaultKeyRun:
 
         # It draws random numbers without a seed.
         for generator in _find_unseeded_generators(call):
-            option = f"seed:{generator}"
-            if option not in self._scheme.input_checker.untracked:
-                yield Caveat(_UNSEEDED_GENERATOR, generator, _PASS_A_SEED, option)
+            silencing_option = f"seed:{generator}"
+            if silencing_option not in self._scheme.input_checker.untracked:
+                yield Caveat(_UNSEEDED_GENERATOR, generator, _PASS_A_SEED, silencing_option)
 
     def _pack_trace(self, inputs: tuple[Input, ...], advisories: tuple[Input, ...]) -> bytes:
         """Serialize the inputs of one result, along with the warnings of the run."""
@@ -375,7 +378,8 @@ class DefaultKeyRun:
             advisories=advisories,
         )
 
-        # A trace that lists only library versions is the same for most calls.
+        # A trace that lists only library versions and secrets (advisories) is the same for most
+        # calls, so its serialized form is cached.
         if advisories and not inputs:
             return _pack_with_cache(trace)
         return trace.pack()

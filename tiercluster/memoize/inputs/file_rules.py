@@ -583,6 +583,8 @@ class FileRules:
         If this call wrote ``plot_3.png``, then ``plot_4.png`` is the output of another call.
         """
         folder_path = self._path_of(group.directory)
+
+        # Describe each output by its depth in the folder, and a glob such as ``plot_*.png``.
         output_shapes = set()
         for output in outputs:
             relative_path = os_path.relpath(self._path_of(output), folder_path)
@@ -639,6 +641,7 @@ class FileRules:
             if len(result.names) >= files.MAX_FILES:
                 self.too_large.add(listing.directory)
 
+            # If the run opened only some of the listed files, the others' contents do not matter.
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
             self._add_native_reads(names, group=listing)
 

@@ -404,8 +404,12 @@ class CallStrings:
             for parent in parents
             for name in self._rank_directory_names(names_that_may_exist(parent, names))
         )
-        existing = filter(os_path.isdir, islice(candidates, MAX_SEARCHED))
-        return list(dict.fromkeys(map(os_path.normpath, existing)))
+        existing = [
+            os_path.normpath(path)
+            for path in islice(candidates, MAX_SEARCHED)
+            if os_path.isdir(path)
+        ]
+        return list(dict.fromkeys(existing))
 
     def _rank_directory_names(self, texts: Iterable[str]) -> list[str]:
         """Return the strings that may name directories, with the most likely ones first."""

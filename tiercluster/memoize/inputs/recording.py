@@ -220,9 +220,17 @@ class Recording:
     def _portable_inputs(
         self, kind: Kind, name: str, states: Sequence[bytes], pattern: str = ""
     ) -> list[Input]:
-        """Return an input for each place where a run in another checkout would look for a path."""
+        """Describe a path as inputs that a colleague's copy of the project can check, too.
+
+        Args:
+            kind: Which aspect of the path is checked.
+            name: The path, as the run spelled it.
+            states: The hashes with which the result is valid.
+            pattern: The glob of a listing, or the file types that matter in a folder.
+        """
         state_if_missing = digest_of([]) if kind is Kind.LISTING else ABSENT
 
+        # The other copy may have the path in one of several places. Some of them may be empty.
         inputs = []
         for location in self._relocator.locations_of(name):
             valid_states = states if location.is_required else [*states, state_if_missing]
@@ -314,6 +322,7 @@ class Recording:
         if not links:
             return links
 
+        # Keep only the links that point at an input, or at a directory above one.
         used_names = [file.name for file in self._files.values()]
         used_names += [listing.directory for listing in self._rules.listings]
         used_paths = set[str]()
@@ -426,7 +435,11 @@ class Recording:
             yield Caveat(what, overlooked_file, "If it reads that file, list it in depends_on=")
 
     def _find_file_named_in_settings(self) -> str | None:
-        """Return a file that a settings file names, and that native code probably read unseen."""
+        """Return a file that a settings file names, and that native code probably read unseen.
+
+        For example, the function reads ``config.yaml``, and passes a path from there to Polars. The
+        path is in none of the call's own strings, so changes of that file would go unnoticed.
+        """
         uses_native_reader = not _NATIVE_READERS.isdisjoint(self._strings.libraries)
         if not (uses_native_reader or self._watch.has_workers):
             return None

@@ -205,7 +205,8 @@ class Watch:
         """Record that a file is opened for writing."""
         path = os_path.realpath(name)
         earlier_read = self.read.get(path)
-        if earlier_read is not None and earlier_read.status:
+        has_read_old_contents = earlier_read is not None and earlier_read.status is not None
+        if has_read_old_contents:  # The file stays an input.
             self.rewritten.add(path)
             return
 
