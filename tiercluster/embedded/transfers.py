@@ -19,7 +19,7 @@ from tiercluster.errors import TierclusterError, ValueTooLarge
 from tiercluster.operations.buffers import fill_new_buffer
 from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
-from tiercluster.operations.parts import ID_BYTES, PIECE_BYTES, Manifest, Part, pieces
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
@@ -122,7 +122,7 @@ class FileUpload:
         if part_bytes == 0:
             # The first part, rounded up to whole pieces, sets the size of all parts but the last.
             piece_count = len(pieces(0, size_bytes))
-            part_bytes = piece_count * PIECE_BYTES
+            part_bytes = bytes_of(piece_count)
 
         total_bytes = self._manifest.size_bytes + size_bytes
         self._manifest = self._manifest._replace(size_bytes=total_bytes, part_bytes=part_bytes)
@@ -235,7 +235,7 @@ class FileDownload(Download):
         reader = yield from self._get_reader(0)
 
         # Copying a small file is as fast, and Linux allows a process only 65,530 mappings.
-        is_worth_mapping = is_writable and size_bytes > PIECE_BYTES
+        is_worth_mapping = is_writable and size_bytes > bytes_of(1)
         is_single_file = size_bytes <= self.manifest.part_bytes
         if is_worth_mapping and is_single_file and not reader.is_compressed:
             map_file = partial(reader.part_file.map, is_writable)
@@ -299,4 +299,4 @@ class FileDownload(Download):
 
 def _read_piece(reader: PartReader, part_offset: int, into: memoryview, buffer_offset: int) -> None:
     """Read one piece of a part into its place in a larger buffer."""
-    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + PIECE_BYTES])
+    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + bytes_of(1)])

@@ -28,7 +28,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content
 from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.operations.interface import NotKept
 from tiercluster.operations.part_files import DamagedFile, PartFile, regroup_buffers
-from tiercluster.operations.parts import ID_BYTES, PIECE_BYTES, Manifest, Part, pieces
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.platforms.files import SYNC_FLAGS, sync_data
 from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import Buffer
@@ -110,7 +110,7 @@ def _try_write_compressed(file: FileIO, part: Part, buffers: Sequence[Piece]) ->
 
     offsets = [0]
     with open(file.fileno(), "wb", closefd=False) as writer:
-        for piece_number, views in enumerate(regroup_buffers(buffers, PIECE_BYTES)):
+        for piece_number, views in enumerate(regroup_buffers(buffers, bytes_of(1))):
             frame = compressor.compress(b"".join(views))
             writer.write(add_checksum(frame, key=_piece_identity(part, piece_number)))
             offsets.append(writer.tell())
@@ -184,7 +184,7 @@ class PartReader:
 
     def _read_range(self, offset: int, size_bytes: int) -> bytes:
         """Read bytes from the file. The range may come from a damaged table, so it is checked."""
-        is_plausible = 0 <= offset <= self._file_bytes and 0 <= size_bytes <= 2 * PIECE_BYTES
+        is_plausible = 0 <= offset <= self._file_bytes and 0 <= size_bytes <= bytes_of(2)
         if not is_plausible:
             raise DamagedFile(f"{self._part.name} is corrupt")
         return self._file.read_at(offset, size_bytes)

@@ -193,7 +193,10 @@ def pieces(start: int, end: int) -> range:
 
 
 def bytes_of(piece_count: int) -> int:
-    """Return the size of this many 1 MiB pieces."""
+    """Return the size of this many 1 MiB pieces.
+
+    Other modules should use this instead of importing PIECE_BYTES, which tests make smaller.
+    """
     return piece_count * PIECE_BYTES
 
 
