@@ -120,10 +120,10 @@ class VariableDescription(Description):
         try:
             fingerprint = super().fingerprint(self._mask_credential(value))
         except TypeError as error:
-            # Hashing has failed for the value as a whole, so only its class can stand for it.
-            self._reset()
+            self._reset()  # discard what the failed attempt has collected
             if not self._tolerate_error(error):
                 raise
+            # Hashing has failed for the value as a whole, so only its class can stand for it.
             return self._fingerprint_class_only(value)
 
         # A part of the value, such as an entry of a cache, may have been unhashable.
@@ -133,9 +133,8 @@ class VariableDescription(Description):
 
         has_internal_caches = bool(fingerprint.entries)
         if has_internal_caches:
-            self.needs_rehashing = (
-                True  # the quick checks do not cover the contents of those caches
-            )
+            # The quick checks for changes do not cover the contents of those caches.
+            self.needs_rehashing = True
         return fingerprint._replace(hashing_error="")
 
     def _fingerprint_class_only(self, value: Any) -> Fingerprint:
@@ -147,9 +146,7 @@ class VariableDescription(Description):
     def _walk(self, value: Any) -> bytes:
         self._reset()
         kind: type = type(value)
-        self._is_library_callable = callable(value) and not (
-            is_user_code(kind) or is_standard(kind)
-        )
+        self._is_library_callable = callable(value) and _is_third_party_class(kind)
         digest = super()._walk(value)
         self._check_size()
         return digest
@@ -264,9 +261,11 @@ class VariableDescription(Description):
         """Describe an object for hashing, and arrange for later changes of it to be noticed."""
         kind: Any = type(value)
         if self._is_irrelevant_to_result(value):
+            # The state of a lock or a logger does not matter, but the user's code in it may.
             class_description = self.describe_any_class(kind) if is_user_code(kind) else False
             return ["inert", class_description]
 
+        # An object that exists only once in a library is identified by its name.
         singleton_name = "os.environ" if value is os.environ else self._singleton_name(value)
         if singleton_name:
             return ["imported", singleton_name]
@@ -274,7 +273,7 @@ class VariableDescription(Description):
         can_detect_changes = self._try_to_watch_object(value)
         description = super()._describe_object(value, levels)
 
-        # An object that is only referred to by a number gets described, and watched, later.
+        # Some objects get only a reference number for now. They are dealt with when described.
         is_described_later = description[0] == "number"
         if not is_described_later and (not can_detect_changes or is_proxy(kind)):
             self._handle_unwatchable_part()
@@ -308,6 +307,7 @@ class VariableDescription(Description):
         is_large_arrow_data = name.startswith("pyarrow.") and value.nbytes >= MIN_TRUSTED_BYTES
 
         if is_large_array and _is_read_only(value):
+            # It is enough to check that the array stays read-only, and is not reshaped.
             layout = (value.shape, value.dtype)
 
             def is_unchanged() -> bool:
@@ -412,7 +412,7 @@ class VariableDescription(Description):
         kind: type = type(value)
         has_native_state = native_base(kind) not in _IMMUTABLE_BASES
         if has_native_state or any(vars(base).get("__slots__") for base in kind.__mro__):
-            return kind in CONTAINERS  # the items of these have checks of their own
+            return kind in CONTAINERS  # the standard containers get checks of their own
 
         self.guards.expect(partial(type, value), kind)
         if kind.__dictoffset__:  # its instances have a `__dict__`
@@ -435,6 +435,10 @@ class UnguardedDescription(VariableDescription):
     def _reset(self) -> None:
         super()._reset()
         self.needs_rehashing = True
+
+
+def _is_third_party_class(kind: type) -> bool:
+    return not is_user_code(kind) and not is_standard(kind)
 
 
 def _is_read_only(array: Any) -> bool:

@@ -113,23 +113,36 @@ def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
     name "RATE". It errs on the safe side: any mention of the name in the script is enough.
     """
     script_globals = globals_in(sys.modules.get(SCRIPT))
-    script_source = read_or_empty(file_of(script_globals) or "").decode(errors="replace")
-    words_in_script = set(re.findall(r"\b(?!__)\w+", script_source))
+    words_in_script = _words_in_source_of(script_globals)
     ids_in_script = {id(value) for value in script_globals.values()}
 
-    for _, module in sorted(sys.modules.copy().items()):
-        package = user_package_of(module)
-        if not package or package == SCRIPT:
-            continue
-
+    for module in _user_modules_except_script():
         namespace = globals_in(module)
         script_imports_module = id(module) in ids_in_script
+
         for name in sorted(words_in_script.intersection(namespace)):
             value = namespace[name]
             is_code_or_module = callable(value) or bool(globals_in(value))
+            if is_code_or_module:
+                continue
+
             script_imports_name = name in script_globals and script_globals[name] is value
-            if not is_code_or_module and (script_imports_module or script_imports_name):
+            if script_imports_module or script_imports_name:
                 yield namespace, name
+
+
+def _words_in_source_of(namespace: dict[str, Any]) -> set[str]:
+    """Return the words in a module's source file, except those that begin with two underscores."""
+    source = read_or_empty(file_of(namespace) or "").decode(errors="replace")
+    return set(re.findall(r"\b(?!__)\w+", source))
+
+
+def _user_modules_except_script() -> Iterator[ModuleType]:
+    """Yield the user's loaded modules other than the main script, in the order of their names."""
+    for _, module in sorted(sys.modules.copy().items()):
+        package = user_package_of(module)
+        if package and package != SCRIPT:
+            yield module
 
 
 # --- importing ahead of the call ------------------------------------------------------------------
@@ -158,16 +171,21 @@ def may_affect_later_imports(function: FunctionType) -> bool:
     # Work out what its local names refer to, as far as that is possible without importing.
     local_values = closure_of(function)
     for statement in analysis.imports:
-        bound_module = statement.module if statement.is_from else statement.module.partition(".")[0]
-        namespace = globals_in(sys.modules.get(bound_module))
-        imported_name = "".join(statement.path)  # empty for a plain ``import module``
-        local_values[statement.variable] = namespace.get(imported_name, _UNKNOWN_MODULE)
+        local_values[statement.variable] = _guess_imported_value(statement)
 
     for use in analysis.uses:
         variables = function.__globals__ if use.is_global else local_values
         if _may_affect_imports(variables.get(use.name), use):
             return True
     return False
+
+
+def _guess_imported_value(statement: Import) -> Any:
+    """Return the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module."""
+    bound_module = statement.module if statement.is_from else statement.module.partition(".")[0]
+    namespace = globals_in(sys.modules.get(bound_module))
+    imported_name = "".join(statement.path)  # empty for a plain ``import module``
+    return namespace.get(imported_name, _UNKNOWN_MODULE)
 
 
 class _StopImporting(Exception):
@@ -219,6 +237,7 @@ class _EarlyImporter:
         analysis = analyze(function.__code__)
         self._instructions_searched += analysis.size
 
+        # Each event is either an import, which binds a local name, or a use of some name.
         local_values = closure_of(function)
         for event, is_unconditional in analysis.events:
             always_happens = is_always_called and is_unconditional
@@ -236,7 +255,7 @@ class _EarlyImporter:
     ) -> None:
         """Search the helper that a use of a variable, such as ``utils.load``, may call."""
         if _may_affect_imports(value, use):
-            raise _StopImporting
+            raise _StopImporting  # importing ahead of this use might give a different module
 
         # A function that is only put into a list or a dict may never be called.
         is_called = always_happens and use.access is not Access.COLLECT
@@ -255,9 +274,8 @@ class _EarlyImporter:
             name = absolute_name(statement, namespace)
             package = name.partition(".")[0]
             qualified_name = f"{name}.{statement.variable}"
-            may_import = always_happens and not self._is_untracked(
-                qualified_name, statement.variable
-            )
+            is_excluded = self._is_untracked(qualified_name, statement.variable)
+            may_import = always_happens and not is_excluded
             if may_import and is_user_package(package):
                 __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything

@@ -64,7 +64,8 @@ class IndexedVariables:
         self.reach = reach
         self._extended_reaches: Recent[Hashable, Reach] = Recent(MAX_REMEMBERED_PARTS)
 
-        # ``documents[n].title`` and ``documents[n].text`` share the lookup ``documents[n]``.
+        # Group the expressions by their start: ``documents[n].title`` and ``documents[n].text``
+        # both begin with ``documents[n]``, and so share one cache.
         self._lookups: list[_CachedLookup] = []
         for symbol, variable in reach.indexed_variables.items():
             routes_by_prefix = defaultdict[Route, set[Route]](set)
@@ -80,26 +81,27 @@ class IndexedVariables:
             arguments: The call's arguments, by parameter name.
 
         Returns:
-            The hashes to add to the call's key, and the records of code and variables (reaches)
-            that they were computed from.
+            The hashes to add to the call's key, and the code and variables that they cover.
 
         Raises:
             UnhashableVariable: A closure variable cannot be hashed.
         """
         parts = [(lookup.variable_symbol, lookup.hash_part(arguments)) for lookup in self._lookups]
-        function_reach, digests = self._extend_for(parts)
 
-        reaches = [function_reach]
+        # The selected values may hold code, such as their classes, which has to be hashed as well.
+        function_inputs, digests = self._extend_for(parts)
+
+        all_inputs = [function_inputs]
         for variable_symbol, part in parts:
-            if part is None or variable_symbol not in function_reach.indexed_variables:
+            if part is None or variable_symbol not in function_inputs.indexed_variables:
                 continue  # the variable had to be hashed whole, which covers this part
-            reaches.append(part)
+            all_inputs.append(part)
             for symbol, digest in part.symbols.items():
                 if symbol in digests:  # two variables may have the same name
                     digests[symbol] = digest_of([digests[symbol], digest])
                 else:
                     digests[symbol] = digest
-        return SelectedInputs(reaches, digests)
+        return SelectedInputs(all_inputs, digests)
 
     def _extend_for(self, parts: Sequence[_VariableAndPart]) -> tuple[Reach, dict[Symbol, bytes]]:
         """Add the classes and functions in the selected values to what the function refers to.
@@ -137,7 +139,7 @@ class IndexedVariables:
         definitions: Mapping[_DefinitionSite, SelectedDefinition],
         whole_variables: frozenset[Symbol],
     ) -> Reach:
-        """Return the function's code and variables (its reach), with these added to them.
+        """Hash the function's code and variables together with some further ones.
 
         An earlier result for the same additions is reused if they have not changed since.
         """
@@ -221,7 +223,7 @@ class _CachedLookup:
         keys = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
-            # An argument whose lookup would run the user's code is not used as a key.
+            # Looking up an arbitrary object could run the user's code, so stop the lookup there.
             key = arguments[name] if is_safe_key(arguments[name]) else MISSING
             keys[name] = key
             cache_key += ((key, type(key)),)  # 1.0 equals 1, but is not a valid index
@@ -237,13 +239,16 @@ class _CachedLookup:
     ) -> Reach | None:
         """Hash the value that these keys select, and cache the result for later calls."""
         selection = self._select(keys)
-        reach = self._hash_if_separable(selection, keys)
+        hashed_value = self._hash_if_separable(selection, keys)
 
         # The ids of large values show later whether the program has deleted those values.
-        is_cheap_to_keep = reach is not None and selection.has_only_small_primitives
+        is_cheap_to_keep = hashed_value is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
-        self._remember(cache_key[: selection.keys_used], _Part(reach, keys, value_ids))
-        return reach
+
+        # Keys that the lookup never got to cannot affect the result, so leave them out.
+        relevant_keys = cache_key[: selection.keys_used]
+        self._remember(relevant_keys, _Part(hashed_value, keys, value_ids))
+        return hashed_value
 
     def _select(self, keys: Mapping[str, Any]) -> Selection:
         return self._variable.ref.select(self._variable.routes, keys)
@@ -303,12 +308,12 @@ class _CachedLookup:
         They must hold nothing that is callable or compared by identity. They must also be small,
         unless the container's items share little data.
         """
-        total_cells = 0
-        for value, cells in self._nested_objects(selection.values):
+        total_size = 0
+        for value, size in self._nested_objects(selection.values):
             if callable(value) or has_identity(value):
                 return False
-            total_cells += cells
-            if total_cells > MAX_SHARED_CELLS and self._shares_data(selection.indexed_container):
+            total_size += size
+            if total_size > MAX_SHARED_CELLS and self._shares_data(selection.indexed_container):
                 return False
         return True
 
@@ -319,13 +324,17 @@ class _CachedLookup:
         All items are examined, so that a key does not depend on which calls came before it.
         """
         if self._items_share_data is None:
-            # Traverse the container only to collect the objects that occur more than once.
-            shared_objects: list[Any] = []
-            for _ in self._nested_objects([container], duplicates=shared_objects):
-                pass
-            shared_cells = sum(cells for _, cells in self._nested_objects(shared_objects))
-            self._items_share_data = shared_cells > MAX_SHARED_CELLS
+            shared_objects = self._find_repeated_objects(container)
+            shared_size = sum(size for _, size in self._nested_objects(shared_objects))
+            self._items_share_data = shared_size > MAX_SHARED_CELLS
         return self._items_share_data
+
+    def _find_repeated_objects(self, container: Any) -> list[Any]:
+        """Return the objects that occur more than once inside a container, at any depth."""
+        repeated: list[Any] = []
+        for _ in self._nested_objects([container], duplicates=repeated):
+            pass  # the traversal fills the list
+        return repeated
 
     def _nested_objects(
         self, values: list[Any], duplicates: list[Any] | None = None

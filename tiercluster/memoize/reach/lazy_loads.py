@@ -1,4 +1,4 @@
-"""Distinguishes lazy loading from other changes that a cached function makes to a variable.
+"""Recognizes variables that a function fills on first use, as opposed to other changes of them.
 
     if _model is None:              if name not in _models:
         _model = load(NAME)             _models[name] = load(name)
@@ -42,19 +42,21 @@ class Outline(NamedTuple):
 
     Attributes:
         value_id: The id of the value.
-        loaded_count: How many loaded objects it holds; None for a placeholder such as None.
+        is_placeholder: Whether the value stands for "not loaded yet", as None does.
+        loaded_count: How many loaded objects it holds, if it is a container.
         property_function: The function of the `cached_property` that made the value, if any.
     """
 
     value_id: int
-    loaded_count: int | None
+    is_placeholder: bool
+    loaded_count: int
     property_function: Any = None
 
     def has_grown_since(self, before: Outline | None) -> bool:
         """Return whether a placeholder was replaced, or further objects were added."""
-        if self.loaded_count is None:
+        if self.is_placeholder:
             return False
-        if before is None or before.loaded_count is None:
+        if before is None or before.is_placeholder:
             return True
         return self.loaded_count > before.loaded_count
 
@@ -64,64 +66,84 @@ Outlines = Mapping[str | None, Outline]
 
 
 def outline_value(value: Any) -> Outlines:
-    """Outline a variable's value, and its attributes if it is an object of the user's."""
-    outlines: dict[str | None, Outline] = {None: Outline(id(value), _count_loaded_objects(value))}
+    """Take a shallow snapshot of a variable, to find out after a run what was loaded into it.
+
+    The snapshot of the value itself is stored under None. For an object of the user's, that of
+    each attribute is stored under the attribute's name.
+    """
+    outlines: dict[str | None, Outline] = {None: _outline_of(value)}
 
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
         for name, attribute in attributes(value).items():
             descriptor = static_attribute(cls, (name,))
             function = descriptor.func if type(descriptor) is cached_property else None
-            outlines[name] = Outline(id(attribute), _count_loaded_objects(attribute), function)
+            outlines[name] = _outline_of(attribute, property_function=function)
     return outlines
 
 
-def _count_loaded_objects(value: Any) -> int | None:
-    """Return a number that grows when a value is lazily filled, or None if it is a placeholder."""
+def _outline_of(value: Any, property_function: Any = None) -> Outline:
+    is_placeholder = value is None or value is False or value is MISSING or type(value) is object
+    return Outline(id(value), is_placeholder, _count_loaded_objects(value), property_function)
+
+
+def _count_loaded_objects(value: Any) -> int:
+    """Return how many objects may have been loaded into a container on first use."""
     cls: type = type(value)
-    is_placeholder = value is None or value is False or value is MISSING or cls is object
-    if is_placeholder:
-        return None
+    if issubclass(cls, dict):
+        return _count_loaded_dict_values(value)
 
-    if issubclass(cls, dict) and dict.__len__(value) <= MAX_LOADED:
-        # New numbers and strings in a dict are usually counts or ids, rather than loaded objects.
-        # So count only the other items. (Hot path: `map` runs the loops in C.)
-        item_types = list(map(type, dict.values(value)))
-        primitive_count = sum(map(PRIMITIVES.__contains__, item_types))
-        return len(item_types) - primitive_count
+    if cls in (list, set) and len(value) > 0:
+        # A list is loaded all at once, so it counts as one object. Appending to it is not a load.
+        return 1
+    return 0
 
-    # Filling an empty list may be a lazy load, but adding to a filled one is not.
-    is_filled_collection = cls in (list, set) and len(value) > 0
-    return 1 if is_filled_collection else 0
+
+def _count_loaded_dict_values(mapping: dict[Any, Any]) -> int:
+    """Count the values of a dict that may be loaded objects, as in ``models[name] = load(name)``.
+
+    Numbers and strings are not counted, because they are usually tallies or ids.
+    """
+    if dict.__len__(mapping) > MAX_LOADED:
+        return 0  # a dict of this size holds data, rather than objects that are loaded on demand
+
+    # Hot path: `map` runs the loops in C.
+    value_types = list(map(type, dict.values(mapping)))
+    primitive_count = sum(map(PRIMITIVES.__contains__, value_types))
+    return len(value_types) - primitive_count
 
 
 def find_lazy_loads(
     variable: str, before: Outlines, after: Outlines, functions: Sequence[FunctionType]
 ) -> list[LazyLoad]:
-    """Return the lazy loads that explain a variable's change; none if it changed in another way.
+    """Return what a run has loaded on first use, provided that it changed nothing else.
+
+    The list is empty if any part of the variable has changed in another way.
 
     Args:
         variable: The variable's name.
-        before: The outline of its value before the run.
-        after: The outline of its value after the run.
+        before: A snapshot of the variable and its attributes from before the run.
+        after: The same after the run.
         functions: The user's functions that may have run.
     """
-    # The outlines are listed by attribute name, and the name None stands for the variable itself.
-    changed = [name for name in after if after[name] != before.get(name)]
-    if None in changed:
-        changed = [None]  # a new value explains the changes of all its attributes
-
     loads = []
-    for name in changed:
-        if not after[name].has_grown_since(before.get(name)):
+    for attribute in _changed_parts(before, after):
+        was_filled = after[attribute].has_grown_since(before.get(attribute))
+        if not was_filled:
             return []
 
-        loaded_name = name or variable
-        loaders = _find_loaders(loaded_name, after[name], functions)
+        name = attribute or variable  # None stands for the variable itself
+        loaders = _find_loaders(name, after[attribute], functions)
         if not loaders:
             return []
-        loads.append(LazyLoad(loaded_name, loaders))
+        loads.append(LazyLoad(name, loaders))
     return loads
+
+
+def _changed_parts(before: Outlines, after: Outlines) -> list[str | None]:
+    """Return the names of the changed attributes, or only None if the variable itself changed."""
+    changed = [name for name in after if after[name] != before.get(name)]
+    return [None] if None in changed else changed
 
 
 def may_load_attribute(method: FunctionType, name: str) -> bool:
@@ -140,17 +162,22 @@ def _find_loaders(
     loaders = [function for function in functions if function is outline.property_function]
     for function in functions:
         code = function.__code__
-        if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
+        mentions_name = name in code.co_names + code.co_freevars + code.co_varnames
+        if not mentions_name:
             continue  # skip the costly analysis below
 
         writes = [write for write in writes_in(code) if write.name == name]
+        if not writes:
+            continue
+
         stores_arguments = any(write.is_from_arguments for write in writes)
         if stores_arguments and not _is_always_called_with_defaults(function, functions):
             if code.co_name == "__init__":
                 continue  # a constructor only sets the initial value
             return []  # the value depends on which call came first, so it is real state
 
-        if writes and any(checks_before_writing(caller.__code__, code) for caller in functions):
+        # The check may be in the function itself, or in one that calls it.
+        if any(checks_before_writing(caller.__code__, code) for caller in functions):
             loaders.append(function)
     return loaders
 
@@ -160,10 +187,13 @@ def _is_always_called_with_defaults(loader: FunctionType, callers: Sequence[Func
     if not loader.__defaults__:
         return False
 
-    is_plain_call_by_use: list[bool] = []
+    is_ever_called = False
     for caller in callers:
-        is_plain_call_by_use += _classify_uses(caller.__code__, loader.__name__)
-    return bool(is_plain_call_by_use) and all(is_plain_call_by_use)
+        for is_call_without_arguments in _classify_uses(caller.__code__, loader.__name__):
+            if not is_call_without_arguments:
+                return False
+            is_ever_called = True
+    return is_ever_called
 
 
 def _classify_uses(code: CodeType, name: str) -> Iterator[bool]:

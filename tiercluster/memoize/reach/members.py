@@ -155,7 +155,7 @@ def unwrap_descriptor(member: Any) -> Any:
 
     if issubclass(kind, property | DynamicClassAttribute):
         # The user's own subclass may have further attributes. Its docstring is left out.
-        extras = attributes(member) | {"__doc__": None} if is_user_code(kind) else False
+        extras = (attributes(member) | {"__doc__": None}) if is_user_code(kind) else False
         return kind, member.fget, member.fset, member.fdel, extras
 
     # Comparing the name also finds Django's version.
@@ -200,11 +200,17 @@ def declared_fields(kind: type) -> list[Any]:
     ]
     if issubclass(kind, Enum):
         fields += _enum_members(kind)
-    if issubclass(kind, tuple) and "_fields" in vars(kind):
-        # Older code assigns these defaults after it has created the named tuple.
+
+    is_named_tuple = issubclass(kind, tuple) and "_fields" in vars(kind)
+    if is_named_tuple:
+        # Read the defaults from ``__new__``, where older code assigns them after the definition.
         fields.append(getattr(kind.__new__, "__defaults__", None))
-    if "__dataclass_params__" in vars(kind):
+
+    is_dataclass = "__dataclass_params__" in vars(kind)
+    if is_dataclass:
         fields += _dataclass_fields(kind)
+
+    # These two add nothing for other kinds of classes.
     fields += _pydantic_fields(kind)
     fields += [attributes(field) for field in vars(kind).get("__attrs_attrs__", ())]
     return fields

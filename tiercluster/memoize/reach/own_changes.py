@@ -10,6 +10,7 @@ model.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from tiercluster.common.recent import Recent
@@ -17,7 +18,7 @@ from tiercluster.memoize.hashing.changes import accept_if_only_fills
 from tiercluster.memoize.symbols import Symbol
 
 from .findings import Findings, HashedVariable, OwnChange, VariableId
-from .lazy_loads import find_lazy_loads
+from .lazy_loads import LazyLoad, find_lazy_loads
 
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -40,67 +41,64 @@ def accept_own_changes(before: Findings, after: Findings) -> list[Symbol]:
     """Remember the changes that a function has made during its run, so that keys ignore them.
 
     Args:
-        before: The function's code and variables before the run.
+        before: The hashes of the function's code and variables before the run.
         after: The same after the run.
 
     Returns:
-        The symbols that something other than the function must have changed.
+        The names of the code and variables that something other than the function has changed.
     """
-    changed = [
-        symbol
-        for symbol, old_digest in before.symbols.items()
-        if symbol in after.symbols and after.symbols[symbol] != old_digest
-    ]
-
     changed_by_others = []
-    for symbol in changed:
+    for symbol in _changed_symbols(before, after):
         old = before.variables.get(symbol)
         new = after.variables.get(symbol)
         if old is None or new is None:
             changed_by_others.append(symbol)  # it is code, rather than a variable
             continue
 
-        is_own_change = _accept_change(before, old, new)
-        if not is_own_change:
+        is_same_object = old.value_id == new.value_id
+        if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
+            continue  # a library has only filled its internal caches
+
+        writers = _possible_writers(before, old.id.name, is_same_object=is_same_object)
+        if writers:
+            _remember_change(before, old, new, writers)
+        else:
             changed_by_others.append(symbol)
     return changed_by_others
 
 
-def _accept_change(reach: Findings, old: HashedVariable, new: HashedVariable) -> bool:
-    """Remember a variable's change if the function's code explains it; otherwise return False."""
-    is_same_object = old.value_id == new.value_id
-    if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
-        return True  # a library has only filled its internal caches
+def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
+    return [
+        symbol
+        for symbol, old_digest in before.symbols.items()
+        if symbol in after.symbols and after.symbols[symbol] != old_digest
+    ]
 
+
+def _possible_writers(code: Findings, name: str, *, is_same_object: bool) -> frozenset[str]:
+    """Return the functions in some code that can have changed the variable called ``name``."""
     # A method can mutate an object, but only an assignment can replace it.
     if is_same_object:
-        writers = reach.writes.writers[old.id.name]
-    else:
-        writers = reach.writes.assigners[old.id.name]
-    if not writers:
-        return False
-
-    _remember_change(reach, old, new, frozenset(writers))
-    return True
+        return frozenset(code.writes.writers[name])
+    return frozenset(code.writes.assigners[name])
 
 
 def _remember_change(
-    reach: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
+    code: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
 ) -> None:
-    """Record that a function has changed a variable, and whether that was only lazy loading."""
-    earlier = _earlier_change(reach, old.id)
-    if earlier and earlier.digest_after == new.fingerprint.digest:
+    """Record that a cached function has changed a variable from ``old`` to ``new``.
+
+    ``code`` is everything that the function refers to, and ``writers`` names the functions in it
+    that may have made the change.
+    """
+    earlier_change = _earlier_change(code, old.id)
+    if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return  # this run has not changed the variable any further
 
-    loads = find_lazy_loads(old.id.name, old.contents, new.contents, reach.definitions.functions)
-    if earlier and loads:
-        # The new record replaces the earlier one, so it has to describe both changes. Together
-        # they are lazy loading only if each of them is.
-        if earlier.loads:
-            loads_by_name = {load.name: load for load in [*loads, *earlier.loads]}
-            loads = list(loads_by_name.values())
-        else:
-            loads = []
+    loads = find_lazy_loads(old.id.name, old.contents, new.contents, code.definitions.functions)
+    if earlier_change:
+        # The new record replaces the earlier one, so it has to describe both changes.
+        loads = _combine_loads(earlier_change.loads, loads)
 
     change = OwnChange(
         before=old,
@@ -110,6 +108,14 @@ def _remember_change(
         loads=loads,
     )
     _latest_changes.put(old.id, change)
+
+
+def _combine_loads(earlier: Sequence[LazyLoad], later: Sequence[LazyLoad]) -> list[LazyLoad]:
+    """Return what two changes have loaded lazily, or nothing unless both were lazy loading."""
+    if not earlier or not later:
+        return []
+    loads_by_name = {load.name: load for load in [*later, *earlier]}
+    return list(loads_by_name.values())
 
 
 def _earlier_change(reach: Findings, variable_id: VariableId) -> OwnChange | None:

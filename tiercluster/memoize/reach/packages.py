@@ -1,4 +1,4 @@
-"""Detects user packages that are too large to analyze, and hashes their source files instead.
+"""Hashes a user's package by its source files if analyzing each of its functions takes too long.
 
 An example is a checkout of SymPy. A walk has a `Budget` for each package. A package that exceeds it
 is *large*, and the walk starts again. Once a key has taken `MAX_TOTAL_WORK`, all packages are
@@ -103,37 +103,46 @@ class Budget:
         self._large_packages = large_packages
         self._root_package = root_package
         self._work_by_package = Counter[str]()
+        self._packages_with_many_definitions = set[str]()
 
     def spend(self, package: str | None, work: int, definitions: int = 0) -> None:
-        """Add to the work spent on analyzing a package's code for a cache key.
+        """Count the work spent on analyzing a package's code, and stop the analysis at a limit.
 
         Args:
             package: The user's package that caused the work, if any.
-            work: The amount of work.
-            definitions: The number of functions and classes that this work has found.
+            work: The amount of work, in units of about 10 microseconds.
+            definitions: How many functions and classes it has found that still need analyzing.
 
         Raises:
             PackageTooLarge: The package must be hashed by its source files instead.
         """
         self.total += work
-        if package is None or package == SCRIPT or package in self._large_packages:
+        has_limit = package != SCRIPT and package not in self._large_packages
+        if package is None or not has_limit:
             return
 
-        # Once the total is used up, stop analyzing any package. This does not apply to code that
-        # cannot be imported by name, as from `runpy`, since it has no source files to hash instead.
-        if self.total > MAX_TOTAL_WORK and is_user_package(package):
-            raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
+        self._check_total_limit(package)
 
         self._work_by_package[package] += work
         if definitions > MAX_DEFINITIONS:
-            # Analyzing them all would exceed the budget, so do not even start.
-            self._work_by_package[package] += MAX_WORK
+            self._packages_with_many_definitions.add(package)
 
         if self._is_too_large(package):
             raise PackageTooLarge(self._large_packages | {package})
 
+    def _check_total_limit(self, package: str) -> None:
+        """Give up on analyzing any package once all of them together have taken too much work."""
+        if self.total <= MAX_TOTAL_WORK:
+            return
+        # Code that cannot be imported by name, as from `runpy`, has no files to hash instead.
+        if is_user_package(package):
+            raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
+
     def _is_too_large(self, package: str) -> bool:
-        if self._work_by_package[package] > MAX_WORK:
+        """Return whether a package should be hashed by its source files instead of analyzed."""
+        has_taken_too_long = self._work_by_package[package] > MAX_WORK
+        will_take_too_long = package in self._packages_with_many_definitions
+        if has_taken_too_long or will_take_too_long:
             return _source_bytes(locations_of(package)) >= MIN_LARGE_BYTES
         if package != self._root_package:
             return _source_bytes(locations_of(package)) >= MAX_FOLLOWED_BYTES
@@ -203,30 +212,26 @@ class PackageSources:
         modules = dict(sys.modules)
         namespaces = {name: globals_in(modules[name]) for name in modules if self._contains(name)}
         self._namespaces = list(namespaces.values())
-        program_size = self._program_size()
 
-        reload_guards = Guards()  # reloading a module replaces its spec
-        for namespace in namespaces.values():
-            reload_guards.expect(partial(namespace.get, "__spec__"), namespace.get("__spec__"))
+        # These two show later whether the scan has become outdated.
+        program_size = self._program_size()
+        reload_guards = _checks_for_reload(self._namespaces)
 
         files = list(_source_files(locations_of(self._package)))
         self.digest = self._hash_files(files)
         self._scan_other_code(modules)
         self._classify_modules(list(namespaces), files)
         self.settings = self._find_settings(namespaces)
-
-        # Interning makes equal states give the same object, which callers can compare by identity.
-        state = (
-            self.digest,
-            sorted(self.eager_modules),
-            sorted(self.assigned_names),
-            program_size.package_globals,
-        )
-        self._state_digest = sys.intern(digest_of(state).hex())
+        self._state_digest = self._hash_state(program_size.package_globals)
 
         # Set these last, so that another thread does not take an unfinished scan to be current.
         self._reload_guards = reload_guards
         self._scanned_size = program_size
+
+    def _hash_state(self, global_count: int) -> str:
+        """Hash the results of a scan. The string is interned, so callers can compare with `is`."""
+        state = (self.digest, sorted(self.eager_modules), sorted(self.assigned_names), global_count)
+        return sys.intern(digest_of(state).hex())
 
     def _contains(self, module: str) -> bool:
         return module.partition(".")[0] == self._package
@@ -239,18 +244,22 @@ class PackageSources:
         return digest_of(sorted(digests))
 
     def _hash_file(self, path: str, spec: object) -> list[bytes]:
-        """Return a file's hash when its module was loaded, and its present hash if that differs.
+        """Return a file's hash, preceded by its earlier hash if it was edited since its import.
 
-        ``spec`` is the module's ``__spec__``, or None if the module is not loaded.
+        ``spec`` is the module's ``__spec__``, or None if the module is not loaded. Each import or
+        reload creates a new one.
         """
-        digest = _file_digest(path, _file_stamp(path))
+        current_digest = _file_digest(path, _file_stamp(path))
 
-        loaded = self._loaded_files.get(path)
-        is_same_import = loaded is not None and spec is not None and loaded.spec is spec
-        if loaded is None or not is_same_import:
-            loaded = self._loaded_files[path] = _LoadedFile(spec, digest)
+        at_import = self._loaded_files.get(path)
+        if at_import is None or spec is None or at_import.spec is not spec:
+            # This import has not been seen before, so remember the file as it is now.
+            self._loaded_files[path] = _LoadedFile(spec, current_digest)
+            return [current_digest]
 
-        return [digest] if digest == loaded.digest else [loaded.digest, digest]
+        if at_import.digest == current_digest:
+            return [current_digest]
+        return [at_import.digest, current_digest]
 
     def _classify_modules(self, loaded_modules: list[str], files: Collection[_SourceFile]) -> None:
         """Divide the package's modules into those that are always loaded and the rest."""
@@ -275,22 +284,26 @@ class PackageSources:
         # Each statement is reduced to its words: ``import a.b as c`` to {"import", "a", "b", ...}.
         imports = [words for source in sources for words in _words_of_matches(_IMPORT, source)]
 
-        # The module ``a.b`` is taken to be imported if both "a" and "b" occur in imports.
-        imported_words = {word for words in imports for word in words}
-        self.eager_modules |= {
-            name
-            for name, module in modules.items()
-            if imported_words.issuperset(name.split(".")) and user_package_of(module)
-        }
+        self.eager_modules |= _user_modules_named_by(imports, modules)
+        self.assigned_names = self._names_assigned_in(sources, imports)
 
-        # After ``import a.b as c``, an assignment such as ``c.rate = 2`` changes the package ``a``.
-        package_aliases = {word for words in imports if self._package in words for word in words}
+    def _names_assigned_in(self, sources: list[str], imports: list[set[str]]) -> set[str]:
+        """Return the words in those assignments of some source code that may change this package.
+
+        After ``import a.b as c``, the assignment ``c.rate = 2`` changes the package ``a``, and
+        gives the words "c" and "rate". ``imports`` holds the words of each import statement.
+        """
+        package_aliases = set[str]()
+        for words in imports:
+            if self._package in words:
+                package_aliases |= words
+
         assigned_names = set[str]()
         for source in sources:
             for words in _words_of_matches(_ASSIGNMENT, source):
-                if not words.isdisjoint(package_aliases):
+                if any(word in package_aliases for word in words):
                     assigned_names |= words
-        self.assigned_names = assigned_names
+        return assigned_names
 
     def _other_sources(self, modules: Mapping[str, ModuleType]) -> Iterator[str]:
         """Yield the user's source code outside this package that may refer to the package."""
@@ -326,6 +339,27 @@ class PackageSources:
             return True
         is_data = not callable(value) and not name.endswith("__")
         return is_data and _SETTINGS.search(f"{module}.{name}") is not None
+
+
+def _user_modules_named_by(imports: list[set[str]], modules: Mapping[str, ModuleType]) -> set[str]:
+    """Return the user's modules that some import statements, each given as its words, may import.
+
+    This is a generous guess: the module ``a.b`` is included if both "a" and "b" occur anywhere.
+    """
+    imported_words = {word for words in imports for word in words}
+    return {
+        name
+        for name, module in modules.items()
+        if imported_words.issuperset(name.split(".")) and user_package_of(module)
+    }
+
+
+def _checks_for_reload(namespaces: Collection[dict[str, Any]]) -> Guards:
+    """Return checks that fail once any of these modules is reloaded, which replaces its spec."""
+    checks = Guards()
+    for namespace in namespaces:
+        checks.expect(partial(namespace.get, "__spec__"), namespace.get("__spec__"))
+    return checks
 
 
 def sources_of(package: str) -> PackageSources:

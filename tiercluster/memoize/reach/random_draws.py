@@ -44,17 +44,25 @@ def random_use_in(functions: Iterable[FunctionType]) -> RandomUse:
         code = function.__code__
         for use, library_object in library_uses(function):
             full_name = ".".join([library_object, *use.path])  # such as "numpy.random.rand"
-            generators = [name for name in RANDOM_MODULES if full_name.startswith(f"{name}.")]
+            generator = _generator_behind(full_name)
 
             if _SEEDING_FUNCTION().search(full_name):
                 # A function of another library, such as `transformers.set_seed`, seeds them all.
-                seeded.update(generators or RANDOM_MODULES)
-            elif _DRAWING_FUNCTION().fullmatch(full_name):
+                seeded.update([generator] if generator else RANDOM_MODULES)
+            elif generator and _DRAWING_FUNCTION().fullmatch(full_name):
                 is_harmless = _is_only_for_sleep(use, code) or _passes_own_generator(code)
                 if not is_harmless:
-                    draws.append(Draw(generators[0], code))
+                    draws.append(Draw(generator, code))
 
     return RandomUse(draws, seeded)
+
+
+def _generator_behind(function_name: str) -> str | None:
+    """Return the module whose global generator a function uses, such as "numpy.random", if any."""
+    for module in RANDOM_MODULES:
+        if function_name.startswith(f"{module}."):
+            return module
+    return None
 
 
 def may_run(code: CodeType, mentioned_names: Collection[str]) -> bool:

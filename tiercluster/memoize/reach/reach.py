@@ -1,6 +1,6 @@
-"""Finds and hashes all of the user's code and variables that a function refers to.
+"""Hashes a function's *reach*: all of the user's code and variables that the function refers to.
 
-That set is the function's *reach*. It is found by following names, without running any code:
+They are found by following names, without running any code:
 
     function --> its globals, closure variables, defaults and imports --> their values
         ^------- the functions, classes and modules in those values <-------'
@@ -77,10 +77,11 @@ def reach_of(
     """
     # In ``rates[country]``, only the selected item needs to be hashed. That requires the value of
     # ``country``, which is known only for the parameters of the cached function itself.
-    index_parameters = frozenset[str]()
     is_cached_function = not is_argument and sibling is None
-    if is_cached_function and type(root) is FunctionType and "__signature__" not in vars(root):
-        index_parameters = frozenset(parameters_of(root.__code__)) - tracking.ignored
+    if is_cached_function:
+        index_parameters = _declared_parameters(root) - tracking.ignored
+    else:
+        index_parameters = frozenset()
 
     origin = Origin(
         root=root,
@@ -95,6 +96,13 @@ def reach_of(
     return _build_ignoring_own_changes(origin)
 
 
+def _declared_parameters(function: Any) -> frozenset[str]:
+    """Return a plain function's parameters, or none if ``__signature__`` overrides them."""
+    if type(function) is not FunctionType or "__signature__" in vars(function):
+        return frozenset()
+    return frozenset(parameters_of(function.__code__))
+
+
 def fingerprint(value: Any) -> str:
     """Hash a value to 32 hexadecimal digits, with the code and variables of its functions.
 
@@ -103,18 +111,23 @@ def fingerprint(value: Any) -> str:
     Raises:
         TypeError: A part of the value cannot be hashed. The message says which.
     """
-    description = Description(Labels(), hash_by={})
-    description.includes_class_code = False
-    description.trusts_constants = False
-    value_digest = description.digest(value)
+    hasher = Description(Labels(), hash_by={})
+    hasher.includes_class_code = False  # a class's name is enough
+    hasher.trusts_constants = False  # read even the values that were declared with `constant`
+    data_digest = hasher.digest(value)
 
-    function_digests = {}
-    for symbol, definition in description.definitions.items():
-        if not isinstance(definition, type | ModuleType):
-            reach = reach_of(definition, Tracking(), checkout="", is_argument=True)
-            function_digests[str(symbol)] = reach.digest
+    # That hash covers only the names of any functions in the value, so add their code.
+    function_digests = {
+        str(name): _hash_function(definition)
+        for name, definition in hasher.definitions.items()
+        if not isinstance(definition, type | ModuleType)
+    }
+    return digest_of([data_digest, sorted(function_digests.items())]).hex()
 
-    return digest_of([value_digest, sorted(function_digests.items())]).hex()
+
+def _hash_function(function: Any) -> bytes:
+    """Hash a function and everything that it refers to, with the default options."""
+    return reach_of(function, Tracking(), checkout="", is_argument=True).digest
 
 
 class Reach(Findings):
@@ -171,59 +184,76 @@ class Reach(Findings):
         return _build_ignoring_own_changes(self.origin._replace(extension=extension))
 
     def hash_globals_in_query(self, query: str) -> Iterator[tuple[Symbol, bytes]]:
-        """Yield the symbol and the hash of each global that a string argument may refer to.
+        """Yield the name and the hash of each global that a string argument may refer to.
 
-        For example, DuckDB answers "select * from sales" from the caller's variable ``sales``.
+        For example, DuckDB answers "select * from sales" from the caller's variable ``sales``. So
+        the names in the query are looked up in the module of each function that may run queries.
         """
-        tracking = self.origin.tracking
-        for namespace, identifiers in self.names.query_runners:
-            for use in globals_named_in([query], identifiers):
-                qualified_name = f"{module_name(namespace)}.{use.name}"
-                if use.name not in namespace or tracking.is_untracked(qualified_name, use.name):
+        for query_runner in self.names.query_runners:
+            module_globals = query_runner.namespace
+
+            for variable in globals_named_in([query], query_runner.identifiers):
+                if variable.name not in module_globals:
+                    continue
+                qualified_name = f"{module_name(module_globals)}.{variable.name}"
+                if self.origin.tracking.is_untracked(qualified_name, variable.name):
                     continue
 
-                description = VariableDescription(
-                    Labels(), tracking.hash_by, self.origin.checkout, is_strict=False
-                )
-                digest = description.digest(namespace[use.name])
+                digest = self._hash_leniently(module_globals[variable.name])
                 yield Symbol(SymbolKind.GLOBAL, qualified_name), digest
+
+    def _hash_leniently(self, value: Any) -> bytes:
+        """Hash a value with the function's options, leaving out parts that cannot be hashed."""
+        hasher = VariableDescription(
+            labels=Labels(),
+            hash_by=self.origin.tracking.hash_by,
+            checkout=self.origin.checkout,
+            is_strict=False,
+        )
+        return hasher.digest(value)
 
     # --- after a run ----------------------------------------------------------------------------
 
     def accept_own_changes(self) -> list[Symbol]:
         """Remember the changes that a run has made to its own variables, so that keys ignore them.
 
-        Call this if the reach is no longer current after a run. See `own_changes`.
+        Call this if a variable has changed during a run, as when the function fills a global memo.
 
         Returns:
-            The symbols that something else must have changed during the run. If there are any, the
-            result matches neither the old state nor the new one.
+            The variables and functions that something else must have changed during the run. If
+            there are any, the run's result matches neither their old state nor their new one.
         """
         after_run = _build(self.origin, reverted=frozenset())
         if after_run.digest == self.digest:
-            return []  # at most, equal copies have appeared or disappeared
+            return []  # objects were at most replaced by equal ones
         return accept_own_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
         """Return whether the modules that a run has imported add only unchanging inputs.
 
-        If so, hashing those inputs after the run gives the values that the run has read.
+        Such inputs can only be hashed after the run. That is safe if they cannot have changed since
+        the run read them.
 
         Args:
             earlier: The call's code and variables from before the run imported those modules.
             old_modules: The ids of the globals of all modules that were loaded at that time.
         """
-        known_ids = {variable.id for reach in earlier for variable in reach.variables.values()}
+        old_variable_ids = set[VariableId]()
+        old_paths = set[str]()
+        old_depends_on = set[Any]()
+        for before in earlier:
+            old_variable_ids.update(variable.id for variable in before.variables.values())
+            old_paths.update(before.files.paths)
+            old_depends_on.update(before.dependencies)
+
         for variable in self.variables.values():
-            is_new = variable.id not in known_ids
+            is_new = variable.id not in old_variable_ids
             if is_new and self._may_have_changed(variable, old_modules):
                 return False
 
-        # Files and ``depends_on`` values can change at any time, so there must be no new ones.
-        known_paths = {path for reach in earlier for path in reach.files.paths}
-        new_paths = self.files.paths - known_paths - self.imports.source_files
-        known_dependencies = {option for reach in earlier for option in reach.dependencies}
-        return not new_paths and known_dependencies.issuperset(self.dependencies)
+        # Data files and ``depends_on`` values can change at any time, so there must be no new ones.
+        data_files = self.files.paths - self.imports.source_files
+        return old_paths.issuperset(data_files) and old_depends_on.issuperset(self.dependencies)
 
     def _may_have_changed(self, variable: HashedVariable, old_modules: Collection[int]) -> bool:
         """Return whether a variable may have changed during the run that first led to it."""
@@ -243,23 +273,33 @@ class Reach(Findings):
         """For each value that the program keeps in memory, a hash of the code that computes it.
 
         These values are the results of `functools.cache` helpers, and lazily loaded variables. If a
-        hash changes, the value in memory may be outdated. A helper's hash is None if it cannot be
-        computed, or if the helpers before it have used up `MAX_MEMO_WORK`.
+        hash changes, the value in memory may be outdated. None stands for an unknown hash.
         """
-        helpers = self.definitions.memoized_helpers
-        digests: dict[Any, bytes | None] = dict.fromkeys(helpers)
-        work = 0
-        for helper, tracking in helpers.items():
-            if work >= MAX_MEMO_WORK:
-                break
-            with suppress(UnhashableVariable):  # this reach already has a warning about it
-                reach = reach_of(helper.__wrapped__, tracking, checkout_of(helper), sibling=self)
-                digests[helper] = reach.digest
-                work += reach.work
-
+        digests = self._hash_memoized_helpers()
         for load in self.writes.loads:
             with suppress(UnhashableVariable):
                 digests[load] = digest_of(sorted(self._hash_loaders(load)))
+        return digests
+
+    def _hash_memoized_helpers(self) -> dict[Any, bytes | None]:
+        """Hash the code and inputs of each helper function that uses `functools.cache`.
+
+        These hashes only serve a warning, so the effort is limited. A helper gets None if it cannot
+        be hashed, or if the limit has been reached.
+        """
+        helpers = self.definitions.memoized_helpers
+        digests: dict[Any, bytes | None] = dict.fromkeys(helpers, None)
+        work_spent = 0
+
+        for helper, options in helpers.items():
+            if work_spent >= MAX_MEMO_WORK:
+                break
+            try:
+                inputs = reach_of(helper.__wrapped__, options, checkout_of(helper), sibling=self)
+            except UnhashableVariable:
+                continue  # there is already a warning about that variable
+            digests[helper] = inputs.digest
+            work_spent += inputs.work
         return digests
 
     def hash_loaders_of(self, attribute: str) -> Collection[bytes]:
@@ -286,12 +326,13 @@ class Reach(Findings):
             if function.__qualname__ not in loader_names:
                 continue
             outputs = analyze(function.__code__).assigned | {load.name}
-            tracking = Tracking(
+            loader_options = Tracking(
                 untracked=options.untracked | outputs,
                 hash_by=options.hash_by,
                 function_name=options.function_name,
             )
-            yield reach_of(function, tracking, checkout_of(function), sibling=self).digest
+            inputs = reach_of(function, loader_options, checkout_of(function), sibling=self)
+            yield inputs.digest
 
 
 # --- building a reach ---------------------------------------------------------------------------
@@ -309,23 +350,35 @@ def _build_ignoring_own_changes(origin: Origin) -> Reach:
 
 
 def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
-    """Find and hash all of the code and variables that a function refers to.
+    """Find and hash what ``origin`` asks for: a function's dependencies, or one item of a variable.
 
     Args:
-        origin: The function at which to start, and the options.
+        origin: Where to start, and the options.
         reverted: The variables to hash as they were before a cached function changed them.
     """
     if origin.lookup is None:
-        labels = Labels()
-    else:
-        # Only one item, such as ``RATES[country]``, is to be hashed. It is often just a number.
-        primitive_result = _hash_primitive_lookup(origin, origin.lookup)
-        if primitive_result is not None:
-            return primitive_result
-        labels = origin.lookup.function_reach.labels.copy()
+        return _search(origin, reverted, Labels())
 
-    reach = Reach(origin, labels)
-    walk = Walk(reach, reverted)
+    # An item such as ``RATES[country]`` is often just a number, which needs no search.
+    primitive_result = _hash_primitive_lookup(origin, origin.lookup)
+    if primitive_result is not None:
+        return primitive_result
+
+    # Give any code in the item the same names that it has in the function's own hash.
+    function_labels = origin.lookup.function_reach.labels.copy()
+    return _search(origin, reverted, function_labels)
+
+
+def _search(origin: Origin, reverted: frozenset[VariableId], labels: Labels) -> Reach:
+    """Visit all code and variables that ``origin`` leads to, and combine their hashes.
+
+    Args:
+        origin: Where to start, and the options.
+        reverted: The variables to hash as they were before a cached function changed them.
+        labels: Gives a unique name to each thing that is found.
+    """
+    result = Reach(origin, labels)
+    walk = Walk(result, reverted)
     try:
         walk.run()
     except PackageTooLarge as error:
@@ -333,15 +386,17 @@ def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
         retry = origin._replace(large_packages=error.large_packages, earlier_work=walk.work)
         return _build(retry, reverted)
 
-    digests = {str(symbol): digest for symbol, digest in reach.symbols.items()}
+    digests = {str(symbol): digest for symbol, digest in result.symbols.items()}
     if walk.has_found_script_copies:
-        # cloudpickle has duplicated some functions, which must not change the key.
-        digests = _merge_copies(origin, reverted) or digests
+        # cloudpickle has duplicated some functions. Count each only once, to keep the key stable.
+        merged_digests = _merge_copies(origin, reverted)
+        if merged_digests:
+            digests = merged_digests
 
-    reach.digests_by_label = digests
-    reach.digest = digest_of(sorted(digests.items()))
-    reach.work = walk.work
-    return reach
+    result.digests_by_label = digests
+    result.digest = digest_of(sorted(digests.items()))
+    result.work = walk.work
+    return result
 
 
 def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | None:
@@ -350,51 +405,54 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     Such values contain no code to follow. Return None if this shortcut does not apply.
     """
     variable = lookup.variable.ref
-    may_be_written = lookup.function_reach.writes.writers.get(variable.name)
-    if may_be_written or variable.context.tracking.hash_by:
+    functions_that_change_it = lookup.function_reach.writes.writers.get(variable.name)
+    has_custom_hashing = bool(variable.context.tracking.hash_by)
+    if functions_that_change_it or has_custom_hashing:
+        return None
+
+    selection = variable.select(lookup.variable.routes, lookup.keys)
+    if not selection.has_only_small_primitives:
         return None
 
     # A path inside the project has to be made relative, which only the full hashing does.
-    selection = variable.select(lookup.variable.routes, lookup.keys)
     texts = [value for value in selection.values if type(value) is str]
     has_project_path = any(portable_path(text, origin.checkout) != text for text in texts)
-    if has_project_path or not selection.has_only_small_primitives:
+    if has_project_path:
         return None
 
-    reach = Reach(origin, Labels())
-    reach.digest = digest_of(selection.value_to_hash())
-    reach.symbols[variable.symbol] = reach.digest
-    reach.guards = selection.guards
+    result = Reach(origin, Labels())
+    result.digest = digest_of(selection.value_to_hash())
+    result.symbols[variable.symbol] = result.digest
+    result.guards = selection.guards  # these notice if the item changes later
     if texts:
         # The strings may name files that the function reads.
-        reach.files.strings = set(strings_in(texts))
-        reach.files.variable_strings = {HeldString(None, text) for text in reach.files.strings}
-    return reach
+        result.files.strings = set(strings_in(texts))
+        result.files.variable_strings = {HeldString(None, text) for text in result.files.strings}
+    return result
 
 
 def _merge_copies(origin: Origin, reverted: frozenset[VariableId]) -> dict[str, bytes] | None:
-    """Return the hashes by label, with equal copies of a function or variable listed only once.
+    """Return the hashes by name, with equal copies of a function or variable listed only once.
 
-    Whenever cloudpickle loads an instance of a script's class, it replaces the methods by copies
-    that have their own globals and helpers. That must not change the key. So we assume that all
-    things of one name are equal, and walk again without the names for which that proves false.
+    Whenever cloudpickle loads an instance of a script's class, it replaces the methods by copies.
+    That must not change the cache key.
 
-    Returns:
-        The hashes, or None if this takes more than `MAX_MERGING_WALKS` walks.
+    The first attempt assumes that all things of one name are equal copies. Names for which that
+    proves false are kept apart in the next attempt. Return None if the attempts run out.
     """
-    distinct_labels = set[str]()
+    names_to_keep_apart = set[str]()
     for _ in range(MAX_MERGING_WALKS):
-        labels = MergingLabels(distinct_labels)
+        labels = MergingLabels(names_to_keep_apart)
         findings = Findings(origin, labels)
         Walk(findings, reverted).run()
 
         digests = [
             (labels.text_to_hash(symbol), digest) for symbol, digest in findings.symbols.items()
         ]
-        conflicting_labels = _labels_with_unequal_copies(digests)
-        if not conflicting_labels:
+        conflicting_names = _labels_with_unequal_copies(digests)
+        if not conflicting_names:
             return dict(digests)
-        distinct_labels |= conflicting_labels
+        names_to_keep_apart |= conflicting_names
     return None
 
 
@@ -406,16 +464,28 @@ def _labels_with_unequal_copies(digests: Sequence[tuple[str, bytes]]) -> set[str
     last_digests = dict(digests)
     unequal = {label for label, digest in digests if digest != last_digests[label]}
 
-    # A function's defaults and attributes are listed separately, as in "default n of function f".
-    # So copies of a function also differ if such a part is unequal, or missing from some copies.
     copy_counts = Counter(label for label, _ in digests)
-    with_unequal_parts = set()
-    for owner, owner_count in copy_counts.items():
-        if owner_count == 1:
-            continue
-        for label, count in copy_counts.items():
-            is_part_of_owner = f" {owner} " in f"{label} "  # the spaces match whole words only
-            if is_part_of_owner and (label in unequal or count != owner_count):
-                with_unequal_parts.add(owner)
-
+    with_unequal_parts = {
+        label
+        for label, count in copy_counts.items()
+        if count > 1 and _has_unequal_part(label, copy_counts, unequal)
+    }
     return unequal | with_unequal_parts
+
+
+def _has_unequal_part(owner: str, copy_counts: Mapping[str, int], unequal: set[str]) -> bool:
+    """Return whether the copies of a function differ in a part, such as a default value.
+
+    A part's label contains that of its owner: "default n of function f" belongs to "function f".
+
+    Args:
+        owner: The function's label.
+        copy_counts: How many things have each label.
+        unequal: The labels whose copies have different hashes.
+    """
+    for label, count in copy_counts.items():
+        is_part_of_owner = f" {owner} " in f"{label} "  # the spaces match whole words only
+        is_missing_from_some_copies = count != copy_counts[owner]
+        if is_part_of_owner and (label in unequal or is_missing_from_some_copies):
+            return True
+    return False

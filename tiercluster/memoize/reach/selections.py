@@ -117,7 +117,10 @@ class Selection:
         return digest_of(self._outcomes), *self.values
 
     def _follow(self, route: Route) -> None:
-        """Make as many of a chain's lookups as is safe, and record the value that they lead to."""
+        """Follow a chain of lookups such as ``.rates[country]``, and record the value it leads to.
+
+        If a lookup cannot be made safely, the value reached so far is recorded instead.
+        """
         value = self._getter()
         steps: list[_Step] = []
         self.keys_used = 0
@@ -125,7 +128,7 @@ class Selection:
 
         for selector in route:
             if not is_plain_lookup(value, selector) or self._has_hash_by_rule(value):
-                break
+                break  # custom code handles this value, so it has to be hashed whole
 
             if not selector.is_variable:  # a literal key, as in ``rates["EU"]``
                 key = selector.key
@@ -138,7 +141,7 @@ class Selection:
 
             is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
             if key is MISSING or is_invalid_index:
-                break
+                break  # the key is unusable, so the whole container will be hashed
 
             step = self._make_step(type(value), selector.lookup, key)
             steps.append(step)
@@ -183,7 +186,9 @@ class Selection:
 
     def _stop_at_value(self, route: Route, steps: Sequence[_Step], value: Any) -> None:
         """Record the value at which a chain of lookups has ended, after the given steps."""
+        # Check at later calls that the same lookups still lead to the same object.
         self.guards.expect(partial(_repeat_steps, self._getter, steps), value)
+
         if value is MISSING:
             # The function will get an exception, whose class depends on the type of the container.
             self._outcomes.append([step.container_type.__name__ for step in steps])
@@ -197,7 +202,8 @@ class Selection:
         is_complete = len(steps) == len(route)
         is_definition = issubclass(type(value), FunctionType | type)
         identity_matters = is_complete and has_identity(value) and not is_definition
-        if identity_matters or not steps:
+        is_whole_variable = not steps
+        if identity_matters or is_whole_variable:
             self.needs_whole_variable = True
 
 

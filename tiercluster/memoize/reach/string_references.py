@@ -127,10 +127,11 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
     tables_created = set(texts)  # a string may be the name in ``duckdb.register("sales", frame)``
     for text in texts:
         if _SQL_QUERY.fullmatch(text):
+            # Blank out strings, comments and other places where "from" does not name a table.
             query = _SQL_WITHOUT_TABLES.sub("()", text)
             tables_read.update(_SQL_FIRST_TABLE.findall(query))
-        for groups in _SQL_CREATED_TABLE.findall(text):
-            tables_created.update(groups)
+        for created_names in _SQL_CREATED_TABLE.findall(text):
+            tables_created.update(created_names)
 
     return tables_read - tables_created
 
@@ -154,6 +155,8 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     For ``np.random.rand()``, the name is "numpy".
     """
     code = analyze(function.__code__)
+
+    # A local name can refer to a library through the closure, or through an import statement.
     names_of_locals = {
         name: _library_name_of(value) for name, value in closure_of(function).items()
     }

@@ -1,4 +1,4 @@
-"""Cheaply hashes one variable of a large package, whose value the source files may not show.
+"""Quickly hashes a global of a package that is too large to analyze, and lists what it refers to.
 
 The program may have assigned the variable, or the package may have read it from the environment, or
 its file may have been edited after the import. A `Summary` follows the names that occur in code,
@@ -192,6 +192,8 @@ class _Summarizer:
     def _describe(self, name: str, value: Any, levels: int) -> Any:
         """Return a stand-in for a value that can be hashed: a primitive itself, or else a digest.
 
+        A cache, or a value that is nested too deeply, is skipped, and stands as None.
+
         Args:
             name: The name of the variable or attribute that holds the value.
             value: The value to describe.
@@ -229,7 +231,11 @@ class _Summarizer:
         return ["other"]
 
     def _describe_code_or_object(self, name: str, value: Any, levels: int) -> Any:
-        """Describe any value that is not a primitive or a built-in collection, for hashing."""
+        """Describe any value that is not a primitive or a built-in collection, for hashing.
+
+        ``name`` is the variable or attribute that holds the value. ``levels`` is how many more
+        levels of nested objects may be examined.
+        """
         # Another function or class of the package is hashed separately, so its name is enough.
         linked_name = self._link_if_other_global(value)
         if linked_name:
@@ -299,9 +305,11 @@ class _Summarizer:
             return self._describe(name, (value.__func__, value.__self__), levels)
         if kind is partial:
             return self._describe(name, (value.func, value.args, value.keywords), levels)
-        if hasattr(kind, "__get__") and (unwrapped := unwrap_descriptor(value)) is not value:
-            _, *functions = unwrapped
-            return [self._describe(name, function, levels) for function in functions]
+        if hasattr(kind, "__get__"):  # a descriptor, such as a property
+            unwrapped = unwrap_descriptor(value)
+            if unwrapped is not value:
+                _descriptor_class, *functions = unwrapped
+                return [self._describe(name, function, levels) for function in functions]
 
         # Objects whose contents depend on the thread.
         if kind is ContextVar:
@@ -317,6 +325,7 @@ class _Summarizer:
         if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
             return repr(value)
 
+        # Any other object is described by its attributes, unless those are a library's business.
         is_mutable_user_object = user_package_of(kind) and not _is_immutable(kind)
         if kind.__name__ in _RECORD_CLASSES or is_mutable_user_object:
             return self._describe_attributes(value, levels)
@@ -338,19 +347,26 @@ class _Summarizer:
             # The order of a set differs between processes, as does that of a table built from one.
             items.sort(key=repr)
 
-        # Only a user's subclass has attributes to hash. The placeholders for the other two cases
-        # are part of existing keys, so they must stay as they are.
-        if kind in _COLLECTIONS:
-            return [kind.__name__, items, False]
-        if user_package_of(kind) is None:
-            return [kind.__name__, items, ""]
-        return [kind.__name__, items, self._describe_attributes(value, levels)]
+        return [kind.__name__, items, self._describe_subclass_attributes(value, levels)]
+
+    def _describe_subclass_attributes(self, collection: Any, levels: int) -> Any:
+        """Describe a collection's attributes for hashing, if the user has defined its class."""
+        # These two placeholders are part of existing keys, so they must stay as they are.
+        if type(collection) in _COLLECTIONS:
+            return False
+        if user_package_of(type(collection)) is None:
+            return ""
+        return self._describe_attributes(collection, levels)
 
     def _watch_entries(self, collection: Any, base: Any) -> list[tuple[Any, ...]]:
-        """Return the entries of a collection, and watch the collection for later changes.
+        """Return the entries of a collection, and add checks that fail if it changes later.
 
-        An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. ``base`` is the
-        built-in class that the collection is an instance of.
+        An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. The package's own
+        entries in dispatch tables are left out, because they appear as it imports more of itself.
+
+        Args:
+            collection: The collection.
+            base: The built-in class that it is an instance of, such as `dict`.
         """
         is_mapping = hasattr(base, "keys")
         if not is_mapping:
@@ -381,9 +397,11 @@ class _Summarizer:
         if not is_signature:
             return False
 
-        key_packages = {user_package_of(kind) for kind in key} - {None}
-        is_own_function = all(user_package_of(value) == self._package for value in values)
-        return is_own_function and key_packages == {self._package}
+        # Classes from libraries, such as `int`, have no user package, and are disregarded.
+        class_packages = {user_package_of(kind) for kind in key} - {None}
+        has_own_classes = class_packages == {self._package}
+        has_own_function = all(user_package_of(value) == self._package for value in values)
+        return has_own_classes and has_own_function
 
     def _describe_attributes(self, value: Any, levels: int) -> Any:
         """Describe an object's attributes for hashing, and watch them for changes."""
@@ -409,7 +427,8 @@ class _Summarizer:
     def _hash_thread_local(self, getter: Callable[[], Any]) -> bytes:
         """Hash a thread-local or context variable, and add a check for later changes.
 
-        The check compares contents and not identity, since each thread may have its own object.
+        ``getter`` returns the current thread's value. The check compares contents and not identity,
+        since each thread may have its own object.
         """
         package = self._package
 
@@ -418,6 +437,8 @@ class _Summarizer:
 
         initial = summarize_current_value()
         self._guards.expect(lambda: initial.is_equivalent_to(summarize_current_value()), value=True)
+
+        # Whatever the value refers to, the variable that holds it refers to as well.
         self._summary.linked_globals |= initial.linked_globals
         self._summary.exact_values += initial.exact_values
         return initial.digest
@@ -472,36 +493,42 @@ class _Summarizer:
     def _describe_function(self, function: FunctionType, levels: int) -> Any:
         """Describe a function for hashing, and record the globals and files that it may use."""
         summary = self._summary
+        names = _names_in_code(function.__code__)
 
-        # Describing the code also collects its names, and any strings that look like file names.
-        names = set[str]()
-        string_count = len(summary.strings)
+        # Describing the code adds any strings in it that look like file names to the summary.
+        earlier_string_count = len(summary.strings)
         code_description = self._describe_code(function.__code__, function.__globals__, names)
+        has_file_names = len(summary.strings) > earlier_string_count
 
         # Only a function that may use files is worth a full analysis of its instructions.
-        has_file_names = len(summary.strings) > string_count
         if has_file_names or _may_build_paths(function, names):
-            code = analyze(function.__code__)
-            summary.strings |= code.strings
-            summary.names_read |= code.names_read
+            analysis = analyze(function.__code__)
+            summary.strings |= analysis.strings
+            summary.names_read |= analysis.names_read
 
-        if names:
-            summary.linked_globals |= find_globals(function.__globals__, names, self._guards)
-        if "import_module" in names or "__import__" in names:
-            summary.has_computed_imports = True
+        self._record_globals_and_computed_imports(function, names)
         if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
             self._guards.watch_attribute(function, "__code__")
 
         values = self._watch_function_values(function, names)
-        return [code_description, self._describe_members(values, levels) if values else {}]
+        values_description = self._describe_members(values, levels) if values else {}
+        return [code_description, values_description]
+
+    def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
+        """Record what a function may use outside itself, judging by the names in its code."""
+        if names:
+            self._summary.linked_globals |= find_globals(function.__globals__, names, self._guards)
+        if "import_module" in names or "__import__" in names:
+            self._summary.has_computed_imports = True
 
     def _watch_function_values(self, function: FunctionType, names: set[str]) -> dict[str, Any]:
-        """Return a function's attributes, closure variables and defaults, and watch them.
+        """Return a function's attributes, closure variables and defaults, by name.
 
-        ``names`` holds the names that occur in the function's code.
+        This also adds checks that fail if any of them is replaced later. ``names`` holds the names
+        that occur in the function's code.
         """
         values = dict(vars(function))
-        may_set_own_attribute = function.__name__ in names
+        may_set_own_attribute = function.__name__ in names  # as in ``load.cache = {}``
         if values or may_set_own_attribute:
             self._guards.watch_contents(vars(function).values())
 
@@ -517,57 +544,69 @@ class _Summarizer:
         return values
 
     def _describe_code(
-        self, code: CodeType, namespace: dict[str, Any], names: set[str]
+        self, code: CodeType, namespace: dict[str, Any], names: Collection[str]
     ) -> list[Any]:
-        """Describe a code object and those nested in it, and add the names in them to ``names``."""
-        names.update(code.co_names)
+        """Describe compiled code for hashing, and record the modules and files that it names.
+
+        ``namespace`` holds the globals of the function that the code belongs to, and ``names``
+        holds the names that occur in that function.
+        """
         for module in _imported_modules(code):
             self._record_import(module, code, namespace, names)
 
         description: list[Any] = [code.co_code, code.co_names]
-        constants = list(code.co_consts)
-        for constant in constants:  # the loop appends the items of tuples and sets
+        for constant in _flatten_constants(code):
+            if type(constant) is str and may_name_file(constant):
+                self._summary.strings.add(constant)
+
             if type(constant) in PRIMITIVES:
                 description.append(constant)
-                if type(constant) is str and may_name_file(constant):
-                    self._summary.strings.add(constant)
-            elif type(constant) is CodeType:
+            elif type(constant) is CodeType:  # a nested function
                 description.append(self._describe_code(constant, namespace, names))
-            elif type(constant) is tuple:
-                description.append([len(constant)])
-                constants += constant
-            elif type(constant) is frozenset:
-                description.append([len(constant)])
-                constants += sorted(constant, key=repr)  # its own order depends on the hash seed
+            elif type(constant) in (tuple, frozenset):
+                description.append([len(constant)])  # its items come later in this loop
             else:
                 description.append(repr(constant))
         return description
 
     def _record_import(
-        self, module: str, code: CodeType, namespace: dict[str, Any], names: set[str]
+        self, module: str, code: CodeType, namespace: dict[str, Any], names: Collection[str]
     ) -> None:
-        """Record that code imports a module, whose name is given without any leading dots."""
+        """Record the modules that an import statement may refer to.
+
+        Args:
+            module: The name in the statement, without the leading dots of a relative import.
+            code: The code that contains the statement.
+            namespace: The globals of that code.
+            names: The names that the code may use in the imported module.
+        """
         summary = self._summary
 
         # Without the dots, "utils" in the module "a.b" may mean "utils", "a.utils" or "a.b.utils".
-        own_name_parts = module_name(namespace).split(".")
-        for length in range(len(own_name_parts) + 1):
-            candidate = ".".join([*own_name_parts[:length], module]).rstrip(".")
+        importer_parts = module_name(namespace).split(".")
+        for length in range(len(importer_parts) + 1):
+            candidate = ".".join([*importer_parts[:length], module]).rstrip(".")
             summary.imports.append(PossibleImport(candidate, names))
 
         package = module.partition(".")[0]
         summary.module_names.add(package)
-        if not package or package == self._package or not _is_user_package(package, *sys.path):
-            return
-
-        # The name is that of another of the user's packages. That is rare enough to afford a full
-        # analysis, which shows whether the import really is absolute.
-        statements = analyze(code).imports
-        if any(statement.module == module and statement.level == 0 for statement in statements):
+        if self._is_other_user_package(package) and _has_absolute_import(code, module):
             summary.imported_user_packages.add(package)
+
+    def _is_other_user_package(self, package: str) -> bool:
+        if not package or package == self._package:
+            return False
+        return _is_user_package(package, *sys.path)
 
 
 # --- the globals that code mentions -------------------------------------------------------------
+
+
+class _ModuleToSearch(NamedTuple):
+    """A module's globals, and whether code may read even those that it does not name."""
+
+    namespace: dict[str, Any]
+    may_read_all: bool
 
 
 def find_imported_globals(
@@ -575,8 +614,9 @@ def find_imported_globals(
 ) -> dict[str, Global]:
     """Return the globals that a large package's code gets through imports inside its functions.
 
-    A lazy module, which only some calls load, is not examined, or the key would depend on the order
-    of the calls. All of the package's settings are included in its place.
+    An *eager* module is always loaded, so its globals can be examined. A *lazy* module is loaded
+    only by some calls, so examining it would make the cache key depend on the order of the calls.
+    If the code imports one, all of the package's settings are returned in its place.
     """
     variables: dict[str, Global] = {}
     imports_lazy_module = summary.has_computed_imports
@@ -635,30 +675,35 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
 def find_globals(
     namespace: dict[str, Any], names: Collection[str], guards: Guards
 ) -> dict[str, Global]:
-    """Return the globals that code may read, given the names that occur in it, by qualified name.
+    """Return the global variables that a function may read, by their qualified names.
 
-    If one of them is a user's module, the same names are looked up there too, so that the names
-    "config" and "RATE" find ``config.RATE``. Checks are added to ``guards`` that notice if such a
-    module is replaced.
+    The search continues into the user's modules that the function mentions. For example, code with
+    the names "config" and "RATE" may read ``config.RATE``.
+
+    Args:
+        namespace: The function's globals.
+        names: The names that occur in the function's code.
+        guards: Receives checks that fail if one of those modules is replaced later.
     """
     variables = {}
     visited_ids = {id(namespace)}
-    may_read_all = "globals" in names  # ``globals()`` gives access to everything
-    queue = deque([(namespace, may_read_all)])
+    queue = deque([_ModuleToSearch(namespace, may_read_all="globals" in names)])
 
     while queue:
-        current, may_read_all = queue.popleft()
-        module = module_name(current)
-        for name, value in _readable_globals(current, names, guards, may_read_all=may_read_all):
+        module = queue.popleft()
+        prefix = module_name(module.namespace)
+
+        for name, value in _readable_globals(module, names, guards):
             if not _is_user_module(value):
-                variables[f"{module}.{name}"] = Global(current, name, module)
+                variables[f"{prefix}.{name}"] = Global(module.namespace, name, prefix)
                 continue
 
-            inner = globals_in(value)
-            if name in names and id(inner) not in visited_ids:
-                visited_ids.add(id(inner))
-                guards.expect(partial(current.get, name), value)
-                queue.append((inner, _may_read_all_of(inner, names)))
+            other_namespace = globals_in(value)
+            if name in names and id(other_namespace) not in visited_ids:
+                visited_ids.add(id(other_namespace))
+                guards.expect(partial(module.namespace.get, name), value)
+                may_read_all = _may_read_all_of(other_namespace, names)
+                queue.append(_ModuleToSearch(other_namespace, may_read_all))
     return variables
 
 
@@ -673,25 +718,29 @@ def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
 
 
 def _readable_globals(
-    namespace: dict[str, Any], names: Collection[str], guards: Guards, *, may_read_all: bool
+    module: _ModuleToSearch, names: Collection[str], guards: Guards
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each global in one module that code with these names may read.
 
-    With ``may_read_all``, the code may also compute names, as with `getattr`.
+    If the code may read all of them, ``guards`` receives a check that fails when one is added.
     """
-    if may_read_all:
-        guards.watch_contents(namespace)  # a new global might be read too
+    namespace = module.namespace
+    if module.may_read_all:
+        guards.watch_contents(namespace)
         candidates: Collection[str] = list(namespace)
     else:
         candidates = namespace.keys() & names
 
     is_package = "__path__" in namespace
     for name in candidates:
+        if name.endswith("__"):
+            continue
+
+        # A package exports very many functions, so take only those that the code names.
         value = namespace.get(name)
-        # A package exports many functions, so assume that a computed name means only its data.
-        is_unmentioned_export = is_package and name not in names and callable(value)
-        if not name.endswith("__") and not is_unmentioned_export:
-            yield name, value
+        if is_package and callable(value) and name not in names:
+            continue
+        yield name, value
 
 
 # --- heuristics ---------------------------------------------------------------------------------
@@ -743,6 +792,34 @@ def _is_immutable(kind: type) -> bool:
 def _is_user_package(name: str, *search_path: str) -> bool:
     """Cache `is_user_package`, separately for each value of `sys.path`."""
     return is_user_package(name)
+
+
+def _has_absolute_import(code: CodeType, module: str) -> bool:
+    """Return whether code imports a module by its absolute name. This takes a costly analysis."""
+    statements = analyze(code).imports
+    return any(statement.module == module and statement.level == 0 for statement in statements)
+
+
+def _names_in_code(code: CodeType) -> set[str]:
+    """Return the names of the globals and attributes in some code and in its nested functions."""
+    names = set(code.co_names)
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            names |= _names_in_code(constant)
+    return names
+
+
+def _flatten_constants(code: CodeType) -> Iterator[Any]:
+    """Yield the constants of some code, followed by the items of any tuples and sets among them."""
+    queue = deque(code.co_consts)
+    while queue:
+        constant = queue.popleft()
+        yield constant
+
+        if type(constant) is tuple:
+            queue.extend(constant)
+        elif type(constant) is frozenset:
+            queue.extend(sorted(constant, key=repr))  # its own order differs between processes
 
 
 def _imported_modules(code: CodeType) -> Iterator[str]:

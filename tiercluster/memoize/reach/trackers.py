@@ -10,6 +10,7 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
@@ -38,30 +39,50 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
     The set is empty unless the method in ``use``, and each method that it calls in turn, returns
     nothing and changes only its own object.
     """
-    kind: type = type(value)
     methods = methods_called_by(use)
-    if not methods or not _is_ordinary_user_class(kind):
+    if not methods or not _is_ordinary_user_class(type(value)):
         return set()
 
-    instance_attributes = attributes(value)
-    updated = set()
-    for method_name in methods:  # the loop appends the methods that these call
+    data_uses = _data_used_by_methods(value, methods)
+    if data_uses is None:
+        return set()
+
+    # Look for updates such as ``self.total += cost`` or ``self.log.append(cost)``.
+    updated = {
+        first_member_of(data_use)
+        for data_use in data_uses
+        if data_use.access is Access.WRITE or data_use.path[-1] in RECORDERS
+    }
+    return updated.intersection(attributes(value))
+
+
+def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] | None:
+    """Return each use of an object's data by these methods, and by the methods that they call.
+
+    Return None if any of the methods may have an effect outside the object.
+    """
+    instance_attributes = attributes(instance)
+    data_uses = []
+    seen_methods = set(method_names)
+    queue = deque(method_names)
+
+    while queue:
+        method_name = queue.popleft()
         if method_name in instance_attributes:
-            return set()  # a callback that is stored in the object could do anything
-        uses_of_self = _uses_of_self(static_attribute(kind, (method_name,)))
+            return None  # a callback that is stored in the object could do anything
+        uses_of_self = _uses_of_self(static_attribute(type(instance), (method_name,)))
         if uses_of_self is None:
-            return set()
+            return None
 
-        for self_use in uses_of_self:
-            name = first_member_of(self_use)
-            if _is_plain_data(static_attribute(value, (name,))):
-                # Look for updates such as ``self.total += cost`` or ``self.log.append(cost)``.
-                if self_use.access is Access.WRITE or self_use.path[-1] in RECORDERS:
-                    updated.add(name)
-            elif name not in methods:
-                methods.append(name)  # whatever is not data must pass the same test, as a method
-
-    return updated.intersection(instance_attributes)
+        for use in uses_of_self:
+            member_name = first_member_of(use)
+            if _is_plain_data(static_attribute(instance, (member_name,))):
+                data_uses.append(use)
+            elif member_name not in seen_methods:
+                # Whatever is not data is taken for a method, and must pass the same test.
+                seen_methods.add(member_name)
+                queue.append(member_name)
+    return data_uses
 
 
 def methods_called_by(use: Use) -> list[str]:
@@ -86,7 +107,8 @@ def _uses_of_self(method: Any) -> list[Use] | None:
     if type(method) is not FunctionType:
         return None
     code = method.__code__
-    if method.__closure__ or code.co_argcount == 0 or _may_pass_data_to_caller(code):
+    has_self = code.co_argcount > 0
+    if not has_self or method.__closure__ or _may_pass_data_to_caller(code):
         return None
 
     self_name = code.co_varnames[0]
@@ -110,8 +132,9 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
 
     # Reading an argument is harmless, but calling one of its methods may change it.
-    members = set(use.path) - {ITEM, "get"}
-    return members.isdisjoint(_called_methods(method.__code__))
+    accessed_members = set(use.path) - {ITEM, "get"}  # ``x[key]`` and ``x.get(key)`` only read
+    called_methods = _called_methods(method.__code__)
+    return not any(member in called_methods for member in accessed_members)
 
 
 def _is_harmless_global(value: Any, use: Use) -> bool:
@@ -137,7 +160,8 @@ def _may_pass_data_to_caller(code: CodeType) -> bool:
         if _returns_value(previous, current) or _calls_local_variable(previous, current):
             return True
         # If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list.
-        if previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname:
+        updates_local_in_place = previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname
+        if updates_local_in_place:
             return True
     return False
 

@@ -77,8 +77,9 @@ def leads_to_program_input(module: Any, path: Sequence[str], guards: Guards) -> 
     if module is sys:
         return path[0] == "argv"
 
-    _watch_for_patch(module, path[0], guards)
-    attribute: Any = globals_in(module).get(path[0])
+    name = path[0]
+    _watch_for_patch(module, name, guards)
+    attribute: Any = globals_in(module).get(name)
     if _is_user_patch(attribute):
         return True
 
@@ -131,11 +132,12 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
     if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
         names.append("iterable")
 
-    if any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES):
+    is_pool = any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
+    if is_pool:
         if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
             names += ["_initializer", "_initargs"]
         else:
-            names.append(_WORKER_CONTEXT)
+            names.append(_WORKER_CONTEXT)  # since Python 3.14, this holds both
     return names
 
 
@@ -196,10 +198,12 @@ def may_change(value: Any, use: Use) -> bool:
     if not use.path:
         return _may_change_when_called_or_passed(value)
 
+    # On a built-in container, indexing and methods such as ``get`` are known to only read.
     last_member = use.path[-1]
     if type(value) in CONTAINERS and last_member in (ITEM, *_READ_ONLY_METHODS):
         return False
-    # In ``models[name].fit``, the class of the item is unknown.
+
+    # In ``models[name].fit``, the class of the item is unknown, so ``fit`` may be a method.
     uses_member_of_item = ITEM in use.path and last_member != ITEM
     return uses_member_of_item or _passes_through_method(value, use.path)
 
@@ -252,28 +256,40 @@ class WrittenParts:
 def written_closure_parts(
     code: CodeAnalysis, closure: Mapping[str, Any]
 ) -> dict[str, WrittenParts]:
-    """Return which parts of its closure variables a library's function may change, by variable."""
+    """Return which parts of its closure variables a library's function may change, by variable.
+
+    For example, ``stats.calls += 1`` changes the attribute "calls" of the variable "stats".
+    """
+    # A variable that is assigned through ``nonlocal`` changes as a whole.
     written = {name: WrittenParts(is_whole=True) for name in code.rebound}
 
     for use in code.uses:
-        member = first_member_of(use)
-        if use.is_global or member in _METADATA_ATTRIBUTES:
-            continue
-        # Functions and clients must be hashed whole. Their attributes would lack the code, or lead
-        # to connections, which differ in each process.
-        if issubclass(type(closure.get(use.name)), FunctionType | StandsFor):
-            continue
-        # Ask the question for a dict instead of the present value, so that the answer is the same
-        # before and after the library has filled the variable.
-        if not may_change({}, use):
+        if use.is_global or not _may_change_closure_value(use, closure.get(use.name)):
             continue
 
         parts = written.setdefault(use.name, WrittenParts())
-        if not member or member == ITEM:
-            parts.is_whole = True
-        else:
+        member = first_member_of(use)
+        is_attribute = bool(member) and member != ITEM
+        if is_attribute:
             parts.attributes.add(member)
+        else:
+            parts.is_whole = True
     return written
+
+
+def _may_change_closure_value(use: Use, value: Any) -> bool:
+    """Return whether a library's use of a closure variable may change the value in it."""
+    if first_member_of(use) in _METADATA_ATTRIBUTES:
+        return False
+
+    # Functions and cache clients are treated as unchanging, so that they are hashed whole. Their
+    # attributes alone would lack the code, or lead to connections, which differ in each process.
+    if issubclass(type(value), FunctionType | StandsFor):
+        return False
+
+    # Ask the question for a dict instead of the present value, so that the answer is the same
+    # before and after the library has filled the variable.
+    return may_change({}, use)
 
 
 def fixed_attributes_of(value: Any, written: WrittenParts) -> list[str]:

@@ -46,27 +46,32 @@ class HashedValue(NamedTuple):
 
 def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
     """Add the cheapest checks to ``guards`` that will detect a later change of a variable."""
-    description = hashed.description
+    hasher = hashed.description
     getter = hashed.getter
 
-    constant = description.find_constant(hashed.value)
+    constant = hasher.find_constant(hashed.value)
     if constant and not constant.variables:
         # The user has declared the value with `constant`, and no environment variable affects it.
         # It is enough to check that the variable still holds that value.
         guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
-    elif description.needs_rehashing:
+    elif hasher.needs_rehashing:
         # Some values, such as arrays, change in place. Only hashing them again detects that.
         new_description = options.factory_for(UnguardedDescription)
         is_unchanged = partial(_has_digest, new_description, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
-    elif description.has_constant:
+    elif hasher.has_constant:
         # A part of the value is declared constant, so it is probably large. Use checks that do not
         # keep it in memory after the program has dropped it.
-        reselect = hashed.selection.repeat if hashed.selection else None
-        renew = partial(_renew_guards, options, getter, reselect, hashed.digest)
-        guards.expect(WeakGuards(renew).all_pass, value=True)
+        _add_discardable_checks(guards, hashed, options)
     else:
         _add_identity_checks(guards, hashed)
+
+
+def _add_discardable_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
+    """Add checks for changes that the garbage collector may drop, and that are then recreated."""
+    reselect = hashed.selection.repeat if hashed.selection else None
+    renew = partial(_renew_guards, options, hashed.getter, reselect, hashed.digest)
+    guards.expect(WeakGuards(renew).all_pass, value=True)
 
 
 def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
@@ -112,17 +117,16 @@ def _renew_guards(
     Returns:
         The checks. None if the variable has changed, or if only hashing can now detect changes.
     """
-    new_description = options.factory_for(VariableDescription)
-    description = new_description()
+    hasher = VariableDescription(**options._asdict())
     selection = reselect() if reselect else None
     value = selection.value_to_hash() if selection else getter()
     try:
-        is_unchanged = description.digest(value) == digest
+        is_unchanged = hasher.digest(value) == digest
     except TypeError:
         return None
-    if not is_unchanged or description.needs_rehashing:
+    if not is_unchanged or hasher.needs_rehashing:
         return None
 
     guards = Guards()
-    _add_identity_checks(guards, HashedValue(value, digest, getter, selection, description))
+    _add_identity_checks(guards, HashedValue(value, digest, getter, selection, hasher))
     return guards

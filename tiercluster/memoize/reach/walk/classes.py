@@ -103,15 +103,18 @@ class ClassAnalyzer:
 
             content = unwrap_descriptor(member)
             if base_libraries and is_library_name_table(kind, name, member):
-                # A library has built this dict, in an order that may differ between processes. So
-                # hash a sorted copy, and watch the original for changes.
-                self._guards.watch_contents(member, dict.values(member))
-                content = dict(sorted(dict.items(member)))
+                # A library has built this dict, in an order that may differ between processes.
+                content = self._sorted_copy_of(member)
 
             symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
-            getter = partial(_identity, content)
-            variable = VariableRef(symbol, getter, context, owner=kind, name=name)
+            get_content = partial(_identity, content)
+            variable = VariableRef(symbol, get_content, context, owner=kind, name=name)
             self._add_member(variable, member, base_libraries, field_libraries)
+
+    def _sorted_copy_of(self, table: dict[str, Any]) -> dict[str, Any]:
+        """Return a sorted copy of a dict, and add checks that notice a change of the original."""
+        self._guards.watch_contents(table, dict.values(table))
+        return dict(sorted(dict.items(table)))
 
     def _add_member(
         self,

@@ -83,22 +83,24 @@ class FunctionAnalyzer:
     ) -> list[Any]:
         """Add the variables and imports of a user's function to the cache key.
 
+        Args:
+            label: The function's unique name within the key.
+            function: The function.
+            code: What its bytecode reads, writes and imports.
+            context: The options for hashing its variables.
+
         Returns:
-            A description to hash: the function's code and name, and the labels of what it uses.
+            A description to hash: the function's code and name, and the names of its inputs.
         """
         self.state.budget.spend(self.state.current_package, code.size)
         self.state.findings.definitions.functions.append(function)
 
         code = self._drop_lookups_with_unknown_keys(function, code)
-        global_uses = [use for use in code.uses if use.is_global]
-        names = code.mentioned | {use.name for use in global_uses}
+        names = code.mentioned | {use.name for use in code.uses if use.is_global}
         self._record_names(code, names)
         self._record_assignments(label, code)
         self._record_mutations(label, code)
-
-        # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
         strings = self.queries.collect(function, names, context)
-        imports = [*code.imports, *imports_named_in(strings)]
 
         self._add_defaults(label, function, context)
         self._add_attributes_if_read(label, function, context)
@@ -106,14 +108,37 @@ class FunctionAnalyzer:
 
         # The name can affect a result: pandas names a column after the function that fills it.
         function_name = self.state.guards.watch_attribute(function, "__name__")
+        script_path = self._script_path(function)
+
+        closure_labels = self._add_closure(label, function, code.uses, context)
+        global_labels = self._add_globals(function, code, context)
+        import_labels = self._add_imports(function, code, strings, context)
         return [
             code.digest,
             function_name,
-            self._script_path(function),
-            self._add_closure(label, function, code.uses, context),
-            [self.references.add_global(function.__globals__, use, context) for use in global_uses],
-            [self.local_imports.add(function, code, statement, context) for statement in imports],
+            script_path,
+            closure_labels,
+            global_labels,
+            import_labels,
         ]
+
+    def _add_globals(
+        self, function: FunctionType, code: CodeAnalysis, context: Context
+    ) -> list[str | None]:
+        """Add the globals that a function uses to the cache key, and return their labels."""
+        return [
+            self.references.add_global(function.__globals__, use, context)
+            for use in code.uses
+            if use.is_global
+        ]
+
+    def _add_imports(
+        self, function: FunctionType, code: CodeAnalysis, strings: set[str], context: Context
+    ) -> list[list[str | None]]:
+        """Add what a function imports to the cache key, and return the labels for each import."""
+        # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
+        statements = [*code.imports, *imports_named_in(strings)]
+        return [self.local_imports.add(function, code, each, context) for each in statements]
 
     def _drop_lookups_with_unknown_keys(
         self, function: FunctionType, code: CodeAnalysis
@@ -159,14 +184,16 @@ class FunctionAnalyzer:
         # Of the assigned names, keep those that are neither closure variables nor attributes.
         closure_variables = code.rebound
         assigned_attributes = {use.target for use in code.uses} - code.incremented
-        writes.altered_globals |= code.assigned - closure_variables - assigned_attributes
+        assigned_globals = code.assigned - closure_variables - assigned_attributes
+        writes.altered_globals |= assigned_globals
 
     def _record_mutations(self, label: str, code: CodeAnalysis) -> None:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
         writes = self.state.findings.writes
         for use in code.uses:
             calls_mutating_method = bool(use.path) and use.path[-1] in FILLERS
-            if use.access is not Access.WRITE and not calls_mutating_method:
+            is_mutation = use.access is Access.WRITE or calls_mutating_method
+            if not is_mutation:
                 continue
 
             # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
@@ -180,24 +207,19 @@ class FunctionAnalyzer:
     def _analyze_library_function(
         self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
     ) -> list[Any]:
-        """Describe a function that a library has created, usually the wrapper of a decorator.
+        """Add a function that a library has created to the cache key, and describe it for hashing.
 
-        The closure of such a function holds the user's function and options, so it is added to the
-        cache key.
+        Such a function is usually a decorator's wrapper. Its closure matters, because that holds
+        the user's function and options.
         """
         self.state.labels.modules.add(module_name(function.__globals__))
-        must_be_exact = (
-            self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
-        )
-        lenient = context.ignoring_unhashable()
+        is_wrapper = bool(vars(function).get("__wrapped__"))
+        is_argument = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
 
-        wrapped = vars(function).get("__wrapped__")
-        if wrapped:
-            self.variables.add_value(f"what {label} wraps", wrapped, context, owner=function)
-            self.introspection.add_wrapped_annotations(label, function, innermost(wrapped), lenient)
-            closure_labels = self._add_closure_without_state(label, function, code, lenient)
-        elif must_be_exact:
-            # The function is an argument, and only its closure identifies it. Omit nothing.
+        if is_wrapper:
+            closure_labels = self._add_wrapper_contents(label, function, code, context)
+        elif is_argument:
+            # Only the defaults and the closure tell it from similar arguments, so omit nothing.
             self._add_defaults(label, function, context)
             closure_labels = self._add_whole_closure_variables(label, function, code.uses, context)
         else:
@@ -208,8 +230,24 @@ class FunctionAnalyzer:
             closure_labels = self._add_closure_without_state(label, function, code, context)
 
         # An argument also needs its code, since a factory may define several functions of one name.
-        code_digest = code.digest if must_be_exact else False
+        code_digest = code.digest if is_argument else False
         return [code_digest, *closure_labels]
+
+    def _add_wrapper_contents(
+        self, label: str, wrapper: FunctionType, code: CodeAnalysis, context: Context
+    ) -> list[str | None]:
+        """Add a decorated function and the options of its decorator to the cache key.
+
+        Returns:
+            The names under which the wrapper's closure variables are hashed.
+        """
+        wrapped = vars(wrapper)["__wrapped__"]
+        self.variables.add_value(f"what {label} wraps", wrapped, context, owner=wrapper)
+
+        # The rest is mostly the library's own data, so skip whatever cannot be hashed.
+        lenient = context.ignoring_unhashable()
+        self.introspection.add_wrapped_annotations(label, wrapper, innermost(wrapped), lenient)
+        return self._add_closure_without_state(label, wrapper, code, lenient)
 
     def _add_closure_without_state(
         self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
@@ -240,13 +278,15 @@ class FunctionAnalyzer:
         written_parts: Mapping[str, WrittenParts],
         context: Context,
     ) -> None:
-        """Add the options in a decorator's objects, without the statistics that they also hold.
+        """Add the settings in a decorator's objects to the cache key, but not their statistics.
 
-        ``written_parts`` tells which parts of each closure variable the wrapper changes.
+        For example, a retry decorator may keep both its limit and its count of attempts in one
+        object. ``written_parts`` tells which parts of each closure variable the wrapper changes.
+        All other attributes are taken for settings.
         """
         for name, value in closure_of(wrapper).items():
             if name not in written_parts:
-                continue  # this variable is hashed whole
+                continue  # the wrapper never changes it, so it is hashed as a whole
 
             for option in fixed_attributes_of(value, written_parts[name]):
                 self.state.record_possible_write(option)
@@ -269,7 +309,7 @@ class FunctionAnalyzer:
         """
         self.state.guards.watch_attribute(function, "__wrapped__")
         callee_options = function._tracking()
-        version = function._stands_for()
+        version_or_code = function._stands_for()
 
         # The options of both functions apply. Where they conflict, the caller's win.
         caller_options = caller_context.tracking
@@ -280,12 +320,15 @@ class FunctionAnalyzer:
         context = Context(caller_context.if_unhashable, combined_options)
 
         if function._has_custom_key():
+            # The caller's key does not include whatever that custom key covers, so warn the user.
             name = getattr(function, "__name__", label)
             self.state.findings.warnings.general.append(messages.callee_has_custom_key(name))
 
         self.add_code_in_options(label, context, owner=function)
         self._add_attributes_if_read(label, function, context)
-        return self.variables.add_value(f"the version in {label}", version, context, owner=function)
+        return self.variables.add_value(
+            f"the version in {label}", version_or_code, context, owner=function
+        )
 
     def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
         """Add the functions in the ``hash_by`` and ``depends_on`` options to the cache key.
@@ -315,8 +358,19 @@ class FunctionAnalyzer:
     def _add_closure(
         self, label: str, function: FunctionType, uses: Sequence[Use], context: Context
     ) -> list[str | None]:
-        """Add what the ``uses`` read of a function's closure variables, and return the labels."""
-        labels = []
+        """Add a function's closure variables to the cache key, as far as its code reads them.
+
+        Args:
+            label: The function's unique name within the key.
+            function: The function.
+            uses: The places where its code accesses a variable, such as ``config.rate``.
+            context: The options for hashing, including the names that the user has excluded.
+
+        Returns:
+            For each use of a closure variable, the name under which that variable is hashed, or
+            None if the use adds nothing, as a write does.
+        """
+        variable_labels = []
         for name, cell in closure_cells(function).items():
             if name in context.tracking.untracked:
                 continue
@@ -330,34 +384,38 @@ class FunctionAnalyzer:
             )
             for use in uses:
                 if use.name == name and not use.is_global:
-                    labels.append(self.references.add_use(variable, use))
-        return labels
+                    variable_labels.append(self.references.add_use(variable, use))
+        return variable_labels
 
     def _add_defaults(self, label: str, function: FunctionType, context: Context) -> None:
         """Add the default values of a function's parameters to the cache key."""
-        is_cached_function = function is self.state.cached_function
         excluded_names = context.tracking.untracked
-        if is_cached_function:
-            excluded_names |= self.state.origin.tracking.ignored
+        if function is self.state.cached_function:
+            excluded_names = excluded_names | self.state.origin.tracking.ignored
 
-        # Two lambdas or nested functions may differ only in their defaults, so an unhashable
-        # default must be an error there. For other functions, a warning is enough.
-        is_nested_or_lambda = "<" in function.__code__.co_qualname  # "<locals>" or "<lambda>"
-        needs_exact_defaults = is_nested_or_lambda and not is_cached_function
-        if context.if_unhashable is IfUnhashable.RAISE and not needs_exact_defaults:
-            context = context.warning_if_unhashable()
-
+        default_context = self._context_for_defaults(function, context)
         defaults = self._watch_defaults(function)
         for name in sorted(defaults.keys() - excluded_names):
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.DEFAULT, f"{name} of {label}"),
                 getter=partial(defaults.get, name),
-                context=context,
+                context=default_context,
                 owner=function,
                 name=name,
                 is_log=name in log_parameters(function),
             )
             self.variables.add(variable)
+
+    def _context_for_defaults(self, function: FunctionType, context: Context) -> Context:
+        """Downgrade the error for an unhashable default value to a warning, where that is safe."""
+        if context.if_unhashable is not IfUnhashable.RAISE:
+            return context
+
+        # Two lambdas or nested functions may differ only in their defaults, so keep the error.
+        is_nested_or_lambda = "<" in function.__code__.co_qualname  # "<locals>" or "<lambda>"
+        if is_nested_or_lambda and function is not self.state.cached_function:
+            return context
+        return context.warning_if_unhashable()
 
     def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
         """Return a function's defaults by parameter name, and watch them for replacement."""

@@ -68,6 +68,7 @@ class LargePackages:
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
         """Hash these globals of large packages, and all the globals that their code mentions."""
+        # Each entry pairs a function or variable with the globals that it mentions.
         queue = deque([(self._state.current_symbol, variables)])
         while queue:
             referrer, mentioned_globals = queue.popleft()
@@ -78,7 +79,7 @@ class LargePackages:
                 # The code is not analyzed, so assume that it may change any global it mentions.
                 self._findings.writes.writers[variable.name].add(referrer)
                 if symbol in self._findings.summarized:
-                    continue
+                    continue  # it has been hashed already
 
                 if variable.package not in self._large_packages:
                     # The code has led out of the large packages, so the normal analysis applies.
@@ -98,11 +99,13 @@ class LargePackages:
     def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
         """Add one global of a large package to the key, and return the globals that it mentions."""
         sources = self._add_sources(variable.package)
-        hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
-        summary = self._variables.record(symbol, hash_variable, context).summary
-        assert summary is not None
-        self._variables.follow(symbol, context)
 
+        hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
+        hashed = self._variables.record(symbol, hash_variable, context)
+        self._variables.follow(symbol, context)  # analyze any other code of the user's in the value
+
+        summary = hashed.summary
+        assert summary is not None  # `_hash_summary` always provides one
         self._record_possible_inputs(summary, variable)
         for package in summary.imported_user_packages:
             self._add_sources(package)
@@ -130,6 +133,8 @@ class LargePackages:
         such as an array, is hashed in full and combined with that summary.
         """
         summary = summary_of(variable)
+
+        # Take over the summary's checks for reassigned globals, and for changes inside the value.
         self._bindings |= summary.bindings
         if not summary.guards.is_empty:
             self._state.guards.extend(summary.guards)

@@ -33,7 +33,7 @@ class LocalImports:
         For ``from config import RATE``, that is the variable ``config.RATE``.
 
         Returns:
-            The labels under which the imported variables are hashed.
+            The names under which the imported variables are hashed.
         """
         try:
             name = absolute_name(statement, function.__globals__)
@@ -45,25 +45,45 @@ class LocalImports:
             return []
         self._state.labels.modules.add(package)
 
+        if is_user_module:
+            return self._add_user_import(function, code, statement, name, context)
+
+        self._watch_module(package)
+        module = _module_bound_by(statement, name)
+        self._add_settings_if_imported_by_script(package, module, context)
+
+        uses = _uses_of_imported_name(code, statement)
+        return self._add_library_inputs(function, name, module, uses, context)
+
+    def _add_user_import(
+        self,
+        function: FunctionType,
+        code: CodeAnalysis,
+        statement: Import,
+        name: str,
+        context: Context,
+    ) -> list[str | None]:
+        """Add what a function imports from the user's module called ``name`` to the cache key.
+
+        Returns:
+            The names under which the imported variables are hashed.
+        """
         # The variables of a module that is not loaded yet cannot be hashed.
-        pending_module = first_unimported_module(name, statement) if is_user_module else None
+        pending_module = first_unimported_module(name, statement)
         if pending_module:
             is_in_own_body = self._is_in_cached_function(function, code, statement)
             self._record_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
             return []
 
+        package = name.partition(".")[0]
         self._watch_module(package)
-        if is_user_module:
-            self._watch_module(name)
+        self._watch_module(name)
 
-        # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
-        module: Any = sys.modules.get(name if statement.is_from else package)
+        module = _module_bound_by(statement, name)
         self._add_settings_if_imported_by_script(package, module, context)
 
         uses = _uses_of_imported_name(code, statement)
-        if is_user_module:
-            return [self._references.add_module_attribute(module, use, context) for use in uses]
-        return self._add_library_inputs(function, name, module, uses, context)
+        return [self._references.add_module_attribute(module, use, context) for use in uses]
 
     def _add_library_inputs(
         self, function: FunctionType, name: str, module: Any, uses: list[Use], context: Context
@@ -79,9 +99,7 @@ class LocalImports:
                 labels.append(self._references.add_module_attribute(module, use, context))
             else:
                 library = module or ModuleType(name)  # an empty stand-in will do for the warning
-                self._references.warn_if_name_is_computed(
-                    function.__globals__, library, use, context
-                )
+                self._references.handle_computed_name(function.__globals__, library, use, context)
         return labels
 
     def _is_in_cached_function(
@@ -122,6 +140,12 @@ class LocalImports:
         script_globals = globals_in(sys.modules.get(SCRIPT))
         if script_globals.get(package) is module:
             self._references.add_service_settings(module, context)
+
+
+def _module_bound_by(statement: Import, name: str) -> Any:
+    """Return the module that an import of ``name`` starts at, or None if it is not loaded."""
+    # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
+    return sys.modules.get(name if statement.is_from else name.partition(".")[0])
 
 
 def _uses_of_imported_name(code: CodeAnalysis, statement: Import) -> list[Use]:

@@ -74,27 +74,30 @@ class PartialReads:
         called repeatedly, and hashes a variable again if new lookups have appeared.
         """
         state = self._state
-        state.current_package = None  # this work is not charged to any package's budget
-        state.findings.indexed_variables.clear()  # they are collected afresh below
+        state.current_package = None  # this work does not count towards any package's limit
+        state.findings.indexed_variables.clear()  # `_hash_read` collects them afresh
         index_parameters = state.index_parameters
 
+        # All reads of one variable share the same list of lookups, so collect that only once.
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
         for read in self._reads:
             variable = read.variable
             symbol = state.unique_symbol(variable.owner, variable.symbol, variable.context)
             if symbol not in lookups_by_symbol:
                 lookups_by_symbol[symbol] = self._collect_lookups(variable, index_parameters)
-            lookups = lookups_by_symbol[symbol]
+            self._hash_read(read, symbol, lookups_by_symbol[symbol])
 
-            # A part such as ``rates[country]`` can only be hashed once the arguments are known.
-            depends_on_argument = read.route in lookups.argument_routes
-            if depends_on_argument:
-                self._record_indexed_variable(symbol, lookups._replace(ref=variable))
+    def _hash_read(self, read: _PartialRead, symbol: Symbol, lookups: IndexedVariable) -> None:
+        """Hash the variable in one read, given all ``lookups`` that any code makes in it."""
+        # A part such as ``rates[country]`` can only be hashed once the arguments are known.
+        depends_on_argument = read.route in lookups.argument_routes
+        if depends_on_argument:
+            self._record_indexed_variable(symbol, lookups._replace(ref=read.variable))
 
-            has_new_lookups = read.hashed_routes != lookups.routes
-            if has_new_lookups:
-                read.hashed_routes = lookups.routes
-                self._variables.add(variable, lookups.routes)
+        has_new_lookups = read.hashed_routes != lookups.routes
+        if has_new_lookups:
+            read.hashed_routes = lookups.routes
+            self._variables.add(read.variable, lookups.routes)
 
     def _record_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
         indexed_variables = self._state.findings.indexed_variables

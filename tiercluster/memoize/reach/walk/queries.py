@@ -56,9 +56,11 @@ class QueryStrings:
         strings = set(analyze(function.__code__).strings)
         for name in names:
             strings.update(strings_in(namespace.get(name)))
+
         symbol = self._state.current_symbol
         self._collected.append(_FunctionStrings(symbol, function, strings, context))
 
+        # Identifiers such as "duckdb" or "query" show which kinds of queries the code may run.
         findings = self._state.findings
         identifiers = {*names, *library_identifiers(function)}
         findings.names.identifiers |= identifiers
@@ -89,10 +91,13 @@ class QueryStrings:
             namespace = entry.function.__globals__
 
             for use in globals_named_in(entry.strings, identifiers):
-                is_new_global = use.name in namespace and use not in entry.added_uses
-                if is_new_global and use.name not in _local_names(entry.function):
-                    entry.added_uses.add(use)
-                    self._references.add_global(namespace, use, entry.context)
+                if use.name not in namespace or use in entry.added_uses:
+                    continue
+                if use.name in _local_names(entry.function):
+                    continue  # a local variable hides the global
+
+                entry.added_uses.add(use)
+                self._references.add_global(namespace, use, entry.context)
 
 
 def _local_names(function: FunctionType) -> set[str]:

@@ -82,7 +82,7 @@ class ReferenceResolver:
         getter = partial(namespace.get, use.name, MISSING)
         if context.tracking.is_variable_untracked(qualified_name, getter()):
             return None
-        self.warn_if_name_is_computed(namespace, getter(), use, context)
+        self.handle_computed_name(namespace, getter(), use, context)
 
         is_assigned_by_code = use.name in self._findings.writes.assigners
         if use.name not in namespace and not is_assigned_by_code:
@@ -108,7 +108,11 @@ class ReferenceResolver:
             self._findings.files.module_directories.add(os_path.dirname(file))
 
     def add_module_attribute(self, module: ModuleType, use: Use, context: Context) -> str | None:
-        """Add the global of another module that a use such as ``config.RATE`` refers to."""
+        """Add the global of another module that a use such as ``config.RATE`` refers to.
+
+        Returns:
+            The name under which it is hashed, or None if the use adds nothing to the cache key.
+        """
         namespace = globals_in(module)
         uses_whole_module = not use.path or use.path[0] == "__dict__"
         if uses_whole_module:
@@ -121,18 +125,23 @@ class ReferenceResolver:
             # The module computes the attribute, so the function that does so is an input.
             self.add_whole_global(namespace, "__getattr__", context)
 
-        if not is_user_code(module) or self._state.is_in_large_package(module):
-            # The module's own code is not analyzed, and may read any part of the variable. So
-            # discard the lookups in this use, which has the whole variable hashed.
+        is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
+        if not is_module_analyzed:
+            # The module's own code may read any part of the variable without our knowledge. So
+            # forget which part this use reads, and hash the whole variable.
             use = use._replace(route=())
         return self.add_global(namespace, use.inside_module(), context)
 
-    def warn_if_name_is_computed(
+    def handle_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
     ) -> None:
-        """Add a warning if a use finds code or variables by a computed name, as `eval` does."""
+        """Deal with code that finds things by a computed name, as `eval` and `import_module` do.
+
+        The cache key cannot cover what such code finds, so the user gets a warning. Any other use
+        of a variable is ignored.
+        """
         warnings = self._findings.warnings
-        expression = ".".join([use.name, *use.path[:1]])
+        expression = ".".join([use.name, *use.path[:1]])  # such as "importlib.import_module"
         subject = f"what {module_name(namespace)} finds with {expression}"
 
         if is_computed_lookup(value, use):
@@ -141,10 +150,15 @@ class ReferenceResolver:
             is_first_computed_import = not warnings.computed_imports
             warnings.computed_imports.append(messages.unnoticed_input(subject, use.name))
             if is_first_computed_import:
-                # We cannot tell which module gets imported, or what it reads. So add all settings
-                # that the script may have assigned, as in ``config.RATE = 2``, to the key.
-                for shared_namespace, name in globals_named_by_script():
-                    self.add_whole_global(shared_namespace, name, context)
+                self._add_settings_from_script(context)
+
+    def _add_settings_from_script(self, context: Context) -> None:
+        """Add all settings that the script may have assigned, as in ``config.RATE = 2``.
+
+        A module that is imported by a computed name might read any of them.
+        """
+        for namespace, name in globals_named_by_script():
+            self.add_whole_global(namespace, name, context)
 
     # --- any variable ---------------------------------------------------------------------------
 
@@ -166,8 +180,9 @@ class ReferenceResolver:
             return None
 
         # A call such as ``tracker.add(cost)`` only updates counters, which can be left out. That
-        # is not attempted if the user's ``hash_by`` option says how to hash objects.
-        if not variable.context.tracking.hash_by:
+        # is not attempted if the user has said how to hash objects.
+        has_custom_hashing = bool(variable.context.tracking.hash_by)
+        if not has_custom_hashing:
             counters = bookkeeping_attributes(value, use)
             if counters:
                 return self._add_tracker(variable, value, use, counters)
@@ -182,7 +197,8 @@ class ReferenceResolver:
         return leads_to_program_input(value, use.path, self._guards)
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
-        """Add a variable that the code reads to the cache key, and return its label."""
+        """Add a variable that the code reads to the cache key, and return its name in the key."""
+        # Libraries, progress bars and pools are not hashed in full, but a few of their parts are.
         self.add_service_settings(value, variable.context)
         self._add_input_attributes(variable, value, use)
 
@@ -190,10 +206,7 @@ class ReferenceResolver:
             # The variable names a file that the code only appends to, so the file is not an input.
             variable = variable._replace(is_log=True)
         elif use.joined:
-            # In ``DATA_DIR / "sales.csv"``, the file at the joined path is an input.
-            directory = static_attribute(value, use.path)
-            if issubclass(type(directory), Path):
-                self._findings.files.paths.add(os_path.join(directory, *use.joined))
+            self._add_joined_path(value, use)
 
         self._partial_reads.record_use(variable.symbol, use)
         reads_only_a_part = use.route and is_plain_lookup(value, use.route[0])
@@ -201,6 +214,12 @@ class ReferenceResolver:
             # For ``config.rate``, wait until it is known what else the code reads of ``config``.
             return self._partial_reads.defer(variable, use.route)
         return self._variables.add(variable)
+
+    def _add_joined_path(self, value: Any, use: Use) -> None:
+        """Add the file that an expression such as ``DATA_DIR / "sales.csv"`` names to the key."""
+        directory = static_attribute(value, use.path)
+        if issubclass(type(directory), Path):
+            self._findings.files.paths.add(os_path.join(directory, *use.joined))
 
     def _add_input_attributes(self, variable: VariableRef, value: Any, use: Use) -> None:
         """Add the attributes of a progress bar or a pool that can affect a result.
@@ -241,10 +260,12 @@ class ReferenceResolver:
             )
             self._variables.add(member)
 
-        class_symbol = Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}")
-        return self._variables.add(
-            variable._replace(symbol=class_symbol, getter=partial(type, tracker), owner=tracker)
+        tracker_class = variable._replace(
+            symbol=Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}"),
+            getter=partial(type, tracker),
+            owner=tracker,
         )
+        return self._variables.add(tracker_class)
 
     # --- the settings of libraries --------------------------------------------------------------
 
@@ -269,7 +290,8 @@ class ReferenceResolver:
             self._guards.watch_contents(value)  # the user may fill it later
             return
 
-        if type(value) is str and is_secret(name, value) and value in os.environ.values():
+        is_secret_text = type(value) is str and is_secret(name, value)
+        if is_secret_text and value in os.environ.values():
             self._findings.secrets[f"{module_name(namespace)}.{name}"] = value
             return
 

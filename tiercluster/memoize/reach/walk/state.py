@@ -52,11 +52,10 @@ class WalkState:
         self.guards = findings.guards
 
         self.cached_function = None if origin.is_argument else innermost(origin.root)
+        first_definition = origin.root if origin.is_argument else self.cached_function
         self.budget = Budget(
             large_packages=origin.large_packages,
-            root_package=user_package_of(
-                origin.root if origin.is_argument else self.cached_function
-            ),
+            root_package=user_package_of(first_definition),
             earlier_work=origin.earlier_work,
         )
 

@@ -28,6 +28,8 @@ from .state import QueuedDefinition, WalkState
 
 ROOT_LABEL: Final = "the callable"
 
+_UNASSIGNED: Final = Fingerprint(b"", b"")  # the hash of a variable that has no value
+
 
 class _CollectingDescription(VariableDescription):
     """A description that also collects the objects that it visits, by their ids."""
@@ -57,7 +59,9 @@ class VariableHasher:
         self._hashed_objects: dict[int, object] = {}  # holding the objects keeps their ids valid
 
     def add(self, variable: VariableRef, routes: frozenset[Route] = WHOLE) -> str:
-        """Add a variable to the key, queue the definitions in its value, and return its label.
+        """Add a variable to the cache key, and return the unique name under which it is hashed.
+
+        Any functions and classes in its value are queued, to be analyzed later.
 
         Args:
             variable: The variable.
@@ -66,8 +70,9 @@ class VariableHasher:
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
-        already_hashed = self._hashed_routes.get(symbol)
-        if already_hashed not in (routes, WHOLE):
+        earlier_routes = self._hashed_routes.get(symbol)
+        is_already_covered = earlier_routes in (routes, WHOLE)
+        if not is_already_covered:
             self._hashed_routes[symbol] = routes
             hash_variable = partial(self._hash_parts, symbol, variable, routes)
             self.record(symbol, hash_variable, variable.context)
@@ -91,6 +96,7 @@ class VariableHasher:
         variable = hash_variable()
         findings.guard_ranges[symbol] = GuardRange(first_check, findings.guards.position())
 
+        # If the cached function itself has changed the variable, use the hash from before that.
         variable = self._revert_own_change(symbol, variable, context)
         findings.variables[symbol] = variable
         findings.symbols[symbol] = variable.fingerprint.digest
@@ -132,17 +138,22 @@ class VariableHasher:
         if routes == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
+        # A lookup such as ``rates[country]`` needs the arguments of the call, if there is one.
         lookup = self._state.origin.lookup
-        selection = variable.select(routes, keys=lookup.keys if lookup else None)
-        reselect = selection.repeat
-        hashed = self.hash_value(
-            variable.id.for_part(selection.identity),
+        arguments = lookup.keys if lookup else None
+        parts = variable.select(routes, keys=arguments)
+
+        select_again = parts.repeat  # unlike ``parts``, this does not keep the values alive
+        hashed_parts = self.hash_value(
+            variable.id.for_part(parts.identity),
             symbol,
-            getter=lambda: reselect().value_to_hash(),
+            getter=lambda: select_again().value_to_hash(),
             context=variable.context,
-            selection=selection,
+            selection=parts,
         )
-        return hashed._replace(value_id=id(variable.getter()), is_mutable=True)
+
+        # Record the identity of the whole value, which later shows whether it was reassigned.
+        return hashed_parts._replace(value_id=id(variable.getter()), is_mutable=True)
 
     def hash_value(
         self,
@@ -158,31 +169,29 @@ class VariableHasher:
             UnhashableVariable: The value cannot be hashed, and the context does not allow that.
         """
         options = self._options_for(context)
-        description = _CollectingDescription(options)
+        hasher = _CollectingDescription(options)
         value = selection.value_to_hash() if selection else getter()
         try:
-            if value is MISSING:
-                fingerprint = Fingerprint(b"", b"")
-            else:
-                fingerprint = description.fingerprint(value)
+            fingerprint = _UNASSIGNED if value is MISSING else hasher.fingerprint(value)
         except TypeError as error:
             raise UnhashableVariable(variable_id.name, symbol, error) from error
+        self._charge_work(hasher)
 
-        hashed = HashedValue(value, fingerprint.digest, getter, selection, description)
-        self._charge_work(description)
+        hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_change_checks(self._findings.guards, hashed, options)
         self._collect_file_hints(variable_id.name, hashed)
-        self._findings.secrets |= description.secrets
-        self._warn_if_incomplete(variable_id, symbol, description, context)
+        self._findings.secrets |= hasher.secrets
+        self._warn_if_incomplete(variable_id, symbol, hasher, context)
 
+        has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
         return HashedVariable(
             id=variable_id,
             value_id=id(value),
             fingerprint=fingerprint,
-            definitions=description.definitions,
-            paths=description.paths,
-            has_tensors=description.has_tensors,
-            is_mutable=description.needs_rehashing or not description.guards.is_empty,
+            definitions=hasher.definitions,
+            paths=hasher.paths,
+            has_tensors=hasher.has_tensors,
+            is_mutable=has_mutable_contents,
             contents={} if selection else outline_value(value),
         )
 
@@ -198,10 +207,10 @@ class VariableHasher:
         )
 
     def _charge_work(self, description: _CollectingDescription) -> None:
-        """Charge the hashing of one variable to the budget of the current package.
+        """Count the effort of hashing one variable towards the limit for the current package.
 
-        The user's data has to be hashed once in any case. So only the objects that an earlier
-        variable has also led to are charged.
+        The user's data has to be hashed once in any case, so only repeated work counts: the objects
+        that were already hashed as part of an earlier variable.
         """
         repeated_objects = self._hashed_objects.keys() & description.visited.keys()
         self._state.budget.spend(
@@ -265,13 +274,17 @@ class VariableHasher:
         Otherwise a function that fills a global memo would change its own key with each call.
         """
         change = latest_own_change(variable.id)
-        if change is None or change.digest_after != variable.fingerprint.digest:
-            return variable  # it was never changed, or something else has changed it since
+        if change is None:
+            return variable
+        if change.digest_after != variable.fingerprint.digest:
+            return variable  # something else has changed the variable since
 
         self._findings.writes.changes.append(change)
         if variable.id not in self._reverted:
             return variable  # the change may be another cached function's, and so a real input
 
+        # A cache hit will skip this change. That is harmless for a value that is loaded on first
+        # use, and for a library's internal state. Any other change deserves a warning.
         self._findings.writes.loads += change.loads
         is_lazy_load = bool(change.loads)
         is_library_state = context.if_unhashable is IfUnhashable.IGNORE
@@ -286,7 +299,8 @@ class VariableHasher:
         """Warn that a hit will not repeat a change, unless the variable already has a warning."""
         warnings = self._findings.warnings.general
         name = variable.id.name
-        if any(warning.name == name and symbol in warning.subject for warning in warnings):
+        has_warning = any(old.name == name and symbol in old.subject for old in warnings)
+        if has_warning:
             return
 
         advice = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from types import FunctionType
 from typing import Any
 
@@ -43,7 +44,7 @@ class Walk:
         state = WalkState(findings)
         self._state = state
         self._findings = findings
-        self._visited: set[tuple[Symbol, frozenset[str], int]] = set()
+        self._visited: set[tuple[Symbol, Hashable]] = set()
 
         # These add variables to the key.
         self._variables = VariableHasher(state, reverted)
@@ -84,6 +85,8 @@ class Walk:
         """
         findings = self._findings
         origin = findings.origin
+
+        # If the cached function reads attributes such as ``__doc__``, they have to be hashed too.
         findings.names.possible_attributes.update(origin.tracking.introspected)
         if origin.sibling:
             # Skip the globals of large packages that another search has hashed for the same key.
@@ -151,7 +154,8 @@ class Walk:
             symbol, definition, context = state.queue.popleft()
 
             # A definition is analyzed again if a cached function with other options leads to it.
-            visit = (symbol, context.tracking.untracked, state.hash_by_number(context))
+            options = (context.tracking.untracked, state.hash_by_number(context))
+            visit = (symbol, options)
             if visit not in self._visited:
                 self._visited.add(visit)
                 self._add_definition(symbol, definition, context)
@@ -182,6 +186,7 @@ class Walk:
 
         large_package_globals = self._large_packages.globals_to_summarize(definition)
         if large_package_globals:
+            # Its package is too large to analyze in full, so it only gets a quick, separate hash.
             self._large_packages.summarize(large_package_globals, context.ignoring_unhashable())
             return None
 
@@ -192,7 +197,7 @@ class Walk:
         if type(definition) is LRU_CACHE_WRAPPER:
             self._record_memoized_helper(definition, context)
             return None  # the function inside it is queued separately
-        return self._analyze_module(definition, context)
+        return self._analyze_module(definition, context)  # no other kind of definition is queued
 
     def _record_memoized_helper(self, helper: Any, context: Context) -> None:
         """Record a function under `functools.cache`, whose cached values may become outdated."""
