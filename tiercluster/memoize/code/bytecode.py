@@ -253,18 +253,27 @@ def analyze(code: CodeType) -> CodeAnalysis:
         if type(instruction.argument) is CodeType:
             analysis = _include_nested_code(analysis, instruction.argument)
 
-    # A use's ``route`` lists lookups such as ``.rates[year]``, which limit what it reads. Discard
-    # those if the code calls ``locals()`` or ``vars()``, since it can then read anything.
-    uses = analysis.uses
-    if any(use.is_global and use.name in _FRAME_READERS for use in uses):
-        uses = tuple(use._replace(route=()) for use in uses)
+    modified_variables = _arguments_of(instructions, _STORES + _DELETES) | analysis.rebound
+    unmodified_inputs = {*parameters_of(code), *code.co_freevars} - modified_variables
+    uses = _drop_unreliable_lookups(analysis.uses, unmodified_inputs)
+    return analysis._replace(uses=uses)
 
-    # Keep a lookup such as ``[year]`` only if ``year`` is known before the code runs. That is so
-    # for a parameter or closure variable that the code never assigns.
-    modified = _arguments_of(instructions, _STORES + _DELETES) | analysis.rebound
-    unmodified = {*parameters_of(code), *code.co_freevars} - modified
-    distinct_uses = dict.fromkeys(use.with_known_keys(unmodified) for use in uses)
-    return analysis._replace(uses=tuple(distinct_uses))
+
+def _drop_unreliable_lookups(
+    uses: Sequence[Use], unmodified_inputs: Collection[str]
+) -> tuple[Use, ...]:
+    """Return the distinct uses, with only those lookups that can be predicted before a call.
+
+    The ``route`` of a use such as ``rates[year]`` says that only one item of ``rates`` is read.
+    Which item that is can be predicted only if ``year`` is one of the ``unmodified_inputs``: the
+    parameters and closure variables that the code never assigns.
+    """
+    # Through ``locals()`` or ``vars()``, the code can read any part of a variable.
+    if any(use.is_global and use.name in _FRAME_READERS for use in uses):
+        uses = [use._replace(route=()) for use in uses]
+
+    distinct_uses = dict.fromkeys(use.with_known_keys(unmodified_inputs) for use in uses)
+    return tuple(distinct_uses)
 
 
 def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction]) -> CodeAnalysis:
@@ -322,8 +331,9 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
     """Extend an analysis with that of an inner function, lambda, class or comprehension."""
     inner = analyze(nested_code)
 
-    # The inner code's parameters are unknown to the outer code. So drop the lookups that use them
-    # as keys, and the markers that show where they occur in f-strings.
+    # The arguments of the inner function cannot be predicted from those of the outer one. So in
+    # ``lambda year: rates[year]``, any item of ``rates`` may be read, and in an f-string, a field
+    # ``{year}`` may have any value.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
 
@@ -353,10 +363,9 @@ def _find_events(
     for index, instruction in enumerate(instructions):
         always_runs = not may_have_returned and instruction.offset >= furthest_jump_target
 
-        if instruction.name == "LOAD_FAST" and instruction.argument in closure_variables:
-            continue  # since Python 3.13, this hands a cell to nested code, which has its own uses
         if instruction.name in _LOADS:
-            yield Event(_trace_use(instructions, index), always_runs)
+            if not _only_builds_closure(instruction, closure_variables):
+                yield Event(_trace_use(instructions, index), always_runs)
         elif instruction.name == "IMPORT_NAME":
             for imported in _parse_import(instructions, index):
                 yield Event(imported, always_runs)
@@ -366,6 +375,15 @@ def _find_events(
             furthest_jump_target = max(furthest_jump_target, instruction.argument)
 
 
+def _only_builds_closure(load: Instruction, closure_variables: Collection[str]) -> bool:
+    """Return whether a load only passes a variable on to an inner function, without reading it.
+
+    The value of a closure variable is read with LOAD_DEREF. Since Python 3.13, LOAD_FAST is used to
+    put the variable itself into the closure of an inner function.
+    """
+    return load.name == "LOAD_FAST" and load.argument in closure_variables
+
+
 def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[Import]:
     """Yield an `Import` for each variable that the IMPORT_NAME instruction at ``index`` assigns."""
     # Python first pushes the number of leading dots, and the names that follow ``from x import``.
@@ -373,6 +391,7 @@ def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[I
     is_from = bool(instructions[index - 1].argument)
     module = instructions[index].argument
 
+    # ``from m import a, b as c`` continues with: IMPORT_FROM a, store a, IMPORT_FROM b, store c.
     path: tuple[str, ...] = ()
     for instruction in instructions[index + 1 :]:
         if instruction.name == "IMPORT_FROM":
@@ -386,7 +405,10 @@ def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[I
 
 @lru_cache(MAX_CODES)
 def statements_of(code: CodeType) -> Sequence[Statement]:
-    """Split code into statements, without the code that is nested in it."""
+    """Split code into simple statements, each with the variables that it uses and assigns.
+
+    Inner functions and other nested code are left out.
+    """
     instructions = list(instructions_of(code))
     statements = []
     uses = []
@@ -418,27 +440,33 @@ def unassigned_parameters(code: CodeType, instructions: Sequence[Instruction]) -
 def shifts_arguments(
     code: CodeType, args_name: str, leading_count: int, wrapped_names: Collection[str]
 ) -> bool:
-    """Return whether a wrapper may pass ``*args`` on at other positions: ``f(session, *args)``.
+    """Return whether a decorator's wrapper may change the positions of the arguments it forwards.
+
+    For example, ``def wrapper(*args): return f(session, *args)`` moves each one place to the right.
 
     Args:
         code: The wrapper's code.
         args_name: The name of its ``*args`` parameter.
-        leading_count: The number of positional arguments before ``*args`` in a call of the wrapper.
+        leading_count: How many arguments precede ``*args``: 1 for ``def wrapper(self, *args)``.
         wrapped_names: The wrapper's names for the wrapped function.
     """
     instructions = list(instructions_of(code))
-    for index, instruction in enumerate(instructions):
-        argument = instruction.argument
-        if type(argument) is CodeType and args_name in argument.co_freevars:  # an inner function
-            shifts = shifts_arguments(argument, args_name, leading_count, wrapped_names)
-        elif instruction.name in _LOADS and argument == args_name:
-            shifts = _is_shifting_load(instructions, index, leading_count, wrapped_names)
-        else:
-            shifts = instruction.name in _STORES and argument == args_name  # ``args = ...``
+    is_args_reassigned = args_name in _arguments_of(instructions, _STORES)
+    if is_args_reassigned:
+        return True
 
-        if shifts:
+    for index, instruction in enumerate(instructions):
+        loads_args = instruction.name in _LOADS and instruction.argument == args_name
+        if loads_args and _is_shifting_load(instructions, index, leading_count, wrapped_names):
             return True
-    return False
+
+    # The wrapper may leave the call to an inner function that has ``args`` in its closure.
+    inner_functions = [each.argument for each in instructions if type(each.argument) is CodeType]
+    return any(
+        shifts_arguments(inner, args_name, leading_count, wrapped_names)
+        for inner in inner_functions
+        if args_name in inner.co_freevars
+    )
 
 
 def _is_shifting_load(
@@ -447,10 +475,10 @@ def _is_shifting_load(
     leading_count: int,
     wrapped_names: Collection[str],
 ) -> bool:
-    """Return whether the load of ``args`` at ``index`` puts its items at new positions.
+    """Return whether the expression that loads ``args`` at ``index`` moves its items.
 
-    That is so for ``(session,) + args``, and for ``f(session, *args)`` unless the wrapper itself
-    takes as many arguments before ``*args`` (``leading_count``).
+    ``(session,) + args`` always does. ``f(a, b, *args)`` does unless the function that contains it
+    also receives two arguments before ``*args``, that is, unless ``leading_count`` is 2.
     """
     following = instructions[index + 1]
     if following.matches("BINARY_OP", "+"):
@@ -476,30 +504,40 @@ def _is_shifting_load(
 def instructions_of(code: CodeType) -> Iterator[Instruction]:
     """Yield the instructions of a code object, in a form that depends only on what the code does.
 
-    Instructions such as NOP, which reflect the layout of the source, are dropped.
+    Instructions such as NOP, which reflect the layout of the source, are dropped. Their effect on
+    the depth of the stack is added to that of the next instruction, so that the total stays right.
     """
-    dropped_effect = 0  # the stack effect of dropped instructions, which the next one inherits
+    dropped_effect = 0
     for raw in dis.get_instructions(code):
-        name = _SYNONYMS.get(raw.opname, raw.opname)
-        effect = dis.stack_effect(raw.opcode, raw.arg)
-        if name in _IGNORED_OPS:
-            dropped_effect += effect
-            continue
-
-        local_operations = _LOCAL_VARIABLE_OP.findall(name)  # two in "STORE_FAST_LOAD_FAST"
-        if local_operations:
-            yield from _split_local_operations(raw, local_operations, dropped_effect)
-        elif raw.opcode in _JUMP_OPCODES:
-            # The effect on the stack is unknown, since it depends on whether the jump is taken.
-            yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
-        elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-            # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
-            operator = raw.argrepr or ITEM
-            yield Instruction("BINARY_OP", operator, effect + dropped_effect, raw.offset)
+        if raw.opname in _IGNORED_OPS:
+            dropped_effect += dis.stack_effect(raw.opcode, raw.arg)
         else:
-            argument = _resolve_argument(code, raw)
-            yield Instruction(name, argument, effect + dropped_effect, raw.offset)
-        dropped_effect = 0
+            yield from _normalize_instruction(code, raw, extra_effect=dropped_effect)
+            dropped_effect = 0
+
+
+def _normalize_instruction(
+    code: CodeType, raw: dis.Instruction, extra_effect: int
+) -> Iterator[Instruction]:
+    """Convert an instruction from `dis` to one or two that are alike in all versions of Python.
+
+    ``extra_effect`` is added to its effect on the depth of the stack.
+    """
+    name = _SYNONYMS.get(raw.opname, raw.opname)
+    effect = dis.stack_effect(raw.opcode, raw.arg) + extra_effect
+
+    local_operations = _LOCAL_VARIABLE_OP.findall(name)  # two in "STORE_FAST_LOAD_FAST"
+    if local_operations:
+        yield from _split_local_operations(raw, local_operations, extra_effect)
+    elif raw.opcode in _JUMP_OPCODES:
+        # The effect on the stack is unknown, since it depends on whether the jump is taken.
+        yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
+    elif name in ("BINARY_OP", "BINARY_SUBSCR"):
+        # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
+        operator = raw.argrepr or ITEM
+        yield Instruction("BINARY_OP", operator, effect, raw.offset)
+    else:
+        yield Instruction(name, _resolve_argument(code, raw), effect, raw.offset)
 
 
 def _resolve_argument(code: CodeType, raw: dis.Instruction) -> Any:
@@ -529,6 +567,7 @@ def _split_local_operations(
 def operand_spans(instructions: Sequence[Instruction], index: int, count: int) -> Iterator[Span]:
     """Yield the instructions that compute each operand of the one at ``index``, last operand first.
 
+    For the ``+`` in ``a.b + c``, these are the load of ``c``, and then the two loads of ``a.b``.
     Each of the ``count`` operands has added one value to the stack. So walking backwards, an
     operand begins where the stack effects add up to 1.
     """
@@ -571,30 +610,38 @@ def _begins_augmented_assignment(first: Instruction, second: Instruction) -> boo
 
 def _hash_code(code: CodeType, instructions: Sequence[Instruction]) -> bytes:
     """Hash a code object's signature, instructions and exception handlers."""
-    # Each loop implies GET_ITER, and patch releases of Python 3.13 place it differently.
+    # Patch releases of Python 3.13 place GET_ITER differently, which must not change the hash.
     instructions = [instruction for instruction in instructions if instruction.name != "GET_ITER"]
     offsets = [instruction.offset for instruction in instructions]
-
-    def index_at(offset: int) -> int:
-        # Offsets depend on the instructions that were dropped, but indexes do not.
-        return bisect_left(offsets, offset)
 
     body = []
     for instruction in instructions:
         if instruction.is_jump:
-            body.append((instruction.name, index_at(instruction.argument)))
+            # Hash the target's index, since its byte offset also counts ignored instructions.
+            target_index = bisect_left(offsets, instruction.argument)
+            body.append((instruction.name, target_index))
         else:
             body.append((instruction.name, _normalize_constant(instruction.argument)))
 
-    # For each instruction inside a ``try`` or ``with``, record where an exception leads.
-    handlers = {}
-    for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
-        for index in range(index_at(entry.start), index_at(entry.end)):
-            handlers[index] = (index_at(entry.target), entry.lasti)
-
     parameter_counts = (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount)
     names = (code.co_name, code.co_varnames, code.co_freevars)
+    handlers = _exception_handlers(code, offsets)
     return digest_of((parameter_counts, code.co_flags & _HASHED_FLAGS, names, body, handlers))
+
+
+def _exception_handlers(code: CodeType, offsets: Sequence[int]) -> dict[int, tuple[int, bool]]:
+    """Map each instruction inside a ``try`` or ``with`` to the handler of its exceptions.
+
+    Instructions are identified by their index in ``offsets``, the list of their byte offsets.
+    """
+    handlers = {}
+    for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
+        start = bisect_left(offsets, entry.start)
+        end = bisect_left(offsets, entry.end)
+        handler_index = bisect_left(offsets, entry.target)
+        for index in range(start, end):
+            handlers[index] = (handler_index, entry.lasti)
+    return handlers
 
 
 def _normalize_constant(value: Any) -> Any:
@@ -616,27 +663,37 @@ def _normalize_constant(value: Any) -> Any:
 
 
 def _find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterator[str]:
-    """Yield the string literals in code, and a template such as "{}.csv" for each f-string."""
+    """Yield the string literals in code, and a template such as "{}.csv" for each computed one."""
     parameters = unassigned_parameters(code, instructions)
-    # The literal pieces of an f-string are not yielded on their own. Going backwards, we reach each
-    # f-string before its pieces.
-    f_string_pieces: set[int] = set()
+    f_string_text_indexes = set(_indexes_of_f_string_text(instructions))
 
-    for index in reversed(range(len(instructions))):
-        instruction = instructions[index]
-        if instruction.name == "LOAD_CONST" and index not in f_string_pieces:
+    for index, instruction in enumerate(instructions):
+        if instruction.name == "LOAD_CONST" and index not in f_string_text_indexes:
             yield from _strings_in_constant(instruction.argument)
         elif instruction.name == "BUILD_STRING":
-            template = ""
-            for start, end in operand_spans(instructions, index, count=instruction.argument):
-                template = _template_piece(instructions[start:end], parameters) + template
-                if end - start == 1:  # a single instruction loads literal text
-                    f_string_pieces.add(start)
-            yield template
+            yield _f_string_template(instructions, index, parameters)
         elif instruction.matches("BINARY_OP", "+"):
             file_name = _concatenated_file_name(instructions, index, parameters)
             if file_name is not None:
                 yield file_name
+
+
+def _indexes_of_f_string_text(instructions: Sequence[Instruction]) -> Iterator[int]:
+    """Yield the index of each instruction that loads a literal piece of an f-string."""
+    for index, instruction in enumerate(instructions):
+        if instruction.name == "BUILD_STRING":
+            for start, end in operand_spans(instructions, index, count=instruction.argument):
+                if end - start == 1:  # a ``{field}`` takes at least two instructions
+                    yield start
+
+
+def _f_string_template(
+    instructions: Sequence[Instruction], index: int, parameters: Collection[str]
+) -> str:
+    """Return the template of the f-string that the BUILD_STRING at ``index`` joins."""
+    spans = operand_spans(instructions, index, count=instructions[index].argument)
+    pieces = [_template_piece(instructions[start:end], parameters) for start, end in spans]
+    return "".join(reversed(pieces))  # the spans come last first
 
 
 def _strings_in_constant(constant: Any) -> list[str]:
@@ -677,6 +734,18 @@ def _concatenated_file_name(
     if type(last_term) is not str or not _FILE_NAME_ENDING.fullmatch(last_term):
         return None
 
+    template = _concatenation_template(instructions, index, parameters)
+
+    # A template such as "{}.csv" has no text of its own, and would match almost any file.
+    literal_text = re.sub(r"\{.*?\}", "", template)
+    stem = literal_text.rpartition(".")[0]
+    return template if re.search(r"\w", stem) else None
+
+
+def _concatenation_template(
+    instructions: Sequence[Instruction], index: int, parameters: Collection[str]
+) -> str:
+    """Return the template for a chain of ``+`` operators, the last of which is at ``index``."""
     # ``a + b + c`` means ``(a + b) + c``, so take off the right operands one by one.
     template = ""
     while True:
@@ -685,12 +754,7 @@ def _concatenated_file_name(
         index = left.end - 1
         if not instructions[index].matches("BINARY_OP", "+"):
             break
-    template = _template_term(instructions[left.start : left.end], parameters) + template
-
-    # A template such as "{}.csv" has no text of its own, and would match almost any file.
-    literal_text = re.sub(r"\{.*?\}", "", template)
-    stem = literal_text.rpartition(".")[0]
-    return template if re.search(r"\w", stem) else None
+    return _template_term(instructions[left.start : left.end], parameters) + template
 
 
 def _template_term(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
@@ -708,7 +772,10 @@ def _template_term(instructions: Sequence[Instruction], parameters: Collection[s
 
 
 def _trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
-    """Work out what code does with the variable that it loads at ``load_index``."""
+    """Work out what code does with the variable that it loads at ``load_index``.
+
+    For ``config.limit = 5``, the result says that the attribute "limit" of ``config`` is written.
+    """
     load = instructions[load_index]
     tracer = _ValueTracer(instructions, load_index)
     for index in range(load_index + 1, len(instructions) - 1):
@@ -748,7 +815,8 @@ class _ValueTracer:
         If the instruction consumes the value, record how in ``access``.
         """
         previous, current, following = self._instructions[index - 1 : index + 2]
-        if self._follow_lookup(previous, current):
+        was_lookup = self._follow_lookup(previous, current)
+        if was_lookup:
             return True
 
         if self._is_opened_for_appending(previous, current, following):
@@ -761,19 +829,24 @@ class _ValueTracer:
             self.target = target
             return False
 
-        # The value may become an item of a new container, as in ``[value, other]``.
-        if current.name in _CONTAINER_BUILDERS:
-            item_count = 1 - (current.effect or 0)  # it pops the items, and pushes the container
-            if self._values_above < item_count:  # the traced value is among those items
-                self.access = Access.COLLECT
-                return False
+        if self._is_put_into_container(current):
+            self.access = Access.COLLECT
+            return False
 
         return self._skip_unrelated(current)
 
-    def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
-        """Follow ``value.name``, ``value[key]`` or ``value / "text"``. Return False for others.
+    def _is_put_into_container(self, instruction: Instruction) -> bool:
+        """Return whether an instruction builds a container of the value, as in ``[value, x]``."""
+        if instruction.name not in _CONTAINER_BUILDERS:
+            return False
+        item_count = 1 - (instruction.effect or 0)  # it pops the items, and pushes one container
+        return self._values_above < item_count
 
-        Here ``value`` is the traced variable, or the result of the lookups so far.
+    def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
+        """Record a step such as ``value.name``, ``value[key]`` or ``value / "text"``.
+
+        Here ``value`` is the traced variable, or the result of the steps so far. Return whether
+        ``current`` is such a step.
         """
         is_on_top_of_stack = self._values_above == 0
         if is_on_top_of_stack and current.name == "LOAD_ATTR":
@@ -806,13 +879,16 @@ class _ValueTracer:
         is_append_mode = type(current.argument) is str and current.argument in _APPEND_MODES
         before_value = self._instructions[self._load_index - 1]
         calls_open = "open" in (previous.argument, before_value.argument)
-        return is_append_mode and calls_open and following.name != "BINARY_OP"
+        is_operand = following.name == "BINARY_OP"  # as in ``open(x / "a")``
+        return is_append_mode and calls_open and not is_operand
 
     def _find_write_target(self, current: Instruction, following: Instruction) -> str | None:
         """Return which part of the value ``current`` writes to, or None if it is not a write.
 
-        The result is an attribute's name, `ITEM`, or empty for the variable itself.
+        The result is "name" for ``value.name = 1``, `ITEM` for ``value[key] = 1``, and "" for
+        ``value += 1``.
         """
+        # 0 means that the value is on top of the stack, and 1 that a key or operand lies above it.
         match self._values_above, current.name:
             case 0, "STORE_ATTR":  # value.name = ...
                 return str(current.argument)
@@ -868,29 +944,32 @@ def _parse_selectors(instructions: Sequence[Instruction], index: int) -> Iterato
     chain ends at the first instruction that does anything else.
     """
     while True:
-        match _as_pairs(instructions[index : index + _MAX_SELECTOR_INSTRUCTIONS]):
-            case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:  # .get(key)
-                selector = _keyed_selector(Lookup.GET, key)
-                index += 3
-            case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _is_atom(default):
-                # .get(key, default)
-                selector = _keyed_selector(Lookup.GET, key)
-                index += 4
-            case [("LOAD_ATTR", name), *_]:  # .name
-                selector = Selector(Lookup.ATTRIBUTE, name)
-                index += 1
-            case [key, ("BINARY_OP", "[]"), *_]:  # [key]
-                selector = _keyed_selector(Lookup.SUBSCRIPT, key)
-                index += 2
-            case _:
-                return
-
-        if selector is None:  # the key is neither a constant nor a local variable
+        upcoming = instructions[index : index + _MAX_SELECTOR_INSTRUCTIONS]
+        selector, instruction_count = _parse_selector(upcoming)
+        if selector is None:
             return
         yield selector
 
-        if instructions[index - 1].name == "PRECALL":  # Python 3.11 follows it with a CALL
-            index += 1
+        index += instruction_count
+        if instructions[index - 1].name == "PRECALL":
+            index += 1  # in Python 3.11, a call takes two instructions: PRECALL and CALL
+
+
+def _parse_selector(instructions: Sequence[Instruction]) -> tuple[Selector | None, int]:
+    """Return the lookup that these instructions begin with, and how many of them it takes.
+
+    The lookup is None if there is none, or if its key is neither a constant nor a local variable.
+    """
+    match _as_pairs(instructions):
+        case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:
+            return _keyed_selector(Lookup.GET, key), 3  # .get(key)
+        case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _is_atom(default):
+            return _keyed_selector(Lookup.GET, key), 4  # .get(key, default)
+        case [("LOAD_ATTR", name), *_]:
+            return Selector(Lookup.ATTRIBUTE, name), 1  # .name
+        case [key, ("BINARY_OP", "[]"), *_]:
+            return _keyed_selector(Lookup.SUBSCRIPT, key), 2  # [key]
+    return None, 0
 
 
 def _keyed_selector(lookup: Lookup, load_key: tuple[str, Any]) -> Selector | None:

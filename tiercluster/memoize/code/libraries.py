@@ -58,9 +58,9 @@ def library_version(package: str, distributions: str = "") -> Version:
     """Return the version of a library. For an imported one, the disk is read only once.
 
     Args:
-        package: A top-level package, or `PYTHON`.
-        distributions: The distribution names from an earlier `Version`. If these are still
-            installed, no others are searched for the package.
+        package: A top-level package, such as "sklearn", or `PYTHON` for the interpreter.
+        distributions: The names under which pip had installed it when it was last looked up, such
+            as "scikit_learn". If they are still installed, that saves a search.
     """
     if package == PYTHON:
         return Version(f"{sys.version_info.major}.{sys.version_info.minor}")
@@ -69,12 +69,13 @@ def library_version(package: str, distributions: str = "") -> Version:
 
     module = sys.modules.get(package)
     module_globals = globals_in(module)
-    if module_globals:
+    if module_globals:  # the package is imported
         version = _read_installed_version(package, distributions, cache_token=module)
         loaded = module_globals.get("__version__")
         return version._replace(loaded=str(loaded)) if isinstance(loaded, str) else version
 
-    # Until the package is imported, an upgrade takes effect. It changes the directory's ctime.
+    # A package that is not imported yet may still be upgraded. So read its version again whenever
+    # its directory has changed.
     try:
         change_times = tuple(os_path.getctime(location) for location in locations_of(package))
         return _read_installed_version(package, distributions, cache_token=change_times)
@@ -139,11 +140,12 @@ def _find_distributions(package: str, metadata_paths: Mapping[str, str]) -> list
     """
     own_name = _normalize_name(package)
     same_named = [own_name] if own_name in metadata_paths else []
-    return (
-        _distributions_with_files_in(package, same_named, metadata_paths)
-        or _distributions_with_files_in(package, metadata_paths.keys(), metadata_paths)
-        or same_named
-    )
+    if _distributions_with_files_in(package, same_named, metadata_paths):
+        return same_named
+
+    # If no distribution lists the package among its files, the name is the only evidence left.
+    providers = _distributions_with_files_in(package, metadata_paths.keys(), metadata_paths)
+    return providers or same_named
 
 
 def _distributions_with_files_in(

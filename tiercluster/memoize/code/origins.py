@@ -147,6 +147,7 @@ def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
 @lru_cache(MAX_CLASSES)
 def _is_user_class(kind: type) -> bool:
     name = module_of(kind)
+    # A class counts as compiled if its module also defines its nearest base that is written in C.
     is_from_extension_module = module_of(native_base(kind)) == name
     # In wrapt's proxy classes, ``__module__`` is a property instead of a string.
     if is_from_extension_module or not isinstance(name, str):
@@ -181,7 +182,8 @@ def is_user_package(name: str) -> bool:
 def _is_user_module(namespace: Mapping[str, Any]) -> bool:
     """Return whether the module with these globals is the user's own, judging by its location."""
     package = _package_of(namespace)
-    if package in SCRIPTS or package in _adopted:  # an installed package that caches its functions
+    # Scripts are always the user's, and so is an installed package that caches its own functions.
+    if package in SCRIPTS or package in _adopted:
         return True
 
     # A submodule of a C extension has no file of its own, so its top-level package decides.
@@ -202,12 +204,14 @@ def _is_library_location(package: str, path: str) -> bool:
     if is_installed(path) or path.endswith((".so", ".pyd")):
         return True
 
-    # ``pip install --target`` puts libraries anywhere, even beside the user's modules. Look for its
-    # records in each directory that may contain the package.
+    # ``pip install --target vendor`` puts libraries outside site-packages. So for a file such as
+    # vendor/requests/api.py, check whether pip has left a record of "requests" in "vendor".
     segments = path.removesuffix(".py").split("/")
     for index, segment in enumerate(segments):
-        if segment == package and package in _packages_installed_in("/".join(segments[:index])):
-            return True
+        if segment == package:
+            parent_directory = "/".join(segments[:index])
+            if package in _packages_installed_in(parent_directory):
+                return True
     return False
 
 
@@ -222,9 +226,10 @@ def _packages_installed_in(directory: str) -> frozenset[str]:
 
 
 def adopt_package(function: Any) -> None:
-    """Treat an installed package as the user's if it is decorating its own function right now.
+    """Treat an installed package as the user's code if it applies the cache to its own function.
 
-    An application is often installed on its workers, and must have the same keys as its checkout.
+    An application often runs from a Git checkout in development, but from site-packages on its
+    workers. It must be the user's code in both places, or they would derive different cache keys.
     """
     namespace = _globals_of(function)
     package = _package_of(namespace)
@@ -313,8 +318,10 @@ def _find_project_root(module: str, file: str) -> str:
 
     # The packages may be in a subdirectory of the project, usually ``src``.
     parent = os_path.dirname(root)
-    if not is_project(root, file) and (root.endswith("/src") or is_project(parent, file)):
-        root = parent
+    if not is_project(root, file):
+        is_source_subdirectory = root.endswith("/src") or is_project(parent, file)
+        if is_source_subdirectory:
+            root = parent
 
     is_file_system_root = root.endswith("/")
     return "" if is_file_system_root else root + "/"
@@ -323,8 +330,8 @@ def _find_project_root(module: str, file: str) -> str:
 def portable_path(path: str, checkout: str) -> str:
     """Return a path in a form that is the same in every checkout of the project.
 
-    The checkout's directory, which must end with a slash, is replaced by a NUL character, which no
-    real path has. A path outside the checkout is returned unchanged.
+    The checkout's directory is replaced by a NUL character, which no real path has. If ``checkout``
+    is "/app/", then "/app/data.csv" becomes NUL + "/data.csv", and "/tmp/data.csv" is unchanged.
     """
     if not checkout:
         return path
@@ -340,17 +347,19 @@ def portable_path(path: str, checkout: str) -> str:
 
 
 def _resolve_leading_parents(path: str, checkout: str) -> str:
-    """Simplify a path that reaches the checkout through "..", as in /app/notebooks/../data.
+    """Simplify a path that enters the checkout through "..", and return any other unchanged.
 
-    Such paths arise from ``sys.path.append("..")``. Any other path is returned unchanged.
+    If ``checkout`` is "/app/", then "/app/notebooks/../data" becomes "/app/data". Such paths arise
+    from ``sys.path.append("..")``.
     """
     match = re.match(r"[^\0]*?(/\.\.)+(?=/|$)", path)  # up to the end of the first run of "/.."
     if match is None:
         return path
 
-    detour = match[0]
-    destination = os_path.normpath(detour)
-    if not checkout.startswith(f"{destination}/"):
+    detour = match[0]  # "/app/notebooks/.."
+    destination = os_path.normpath(detour)  # "/app"
+    is_checkout_or_its_parent = checkout.startswith(f"{destination}/")
+    if not is_checkout_or_its_parent:
         return path
 
     # After a symbolic link, ".." leads somewhere else than the text suggests.

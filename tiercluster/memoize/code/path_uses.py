@@ -60,7 +60,8 @@ def find_never_used_as_whole_path(
     """
     uses = set[_Use]()
     for code in codes:
-        uses |= _uses_in(code, name_parameters if code is function_code else frozenset())
+        own_name_parameters = name_parameters if code is function_code else frozenset()
+        uses |= _uses_in(code, own_name_parameters)
 
     used = {use.source for use in uses}
     used_as_whole_path = {use.source for use in uses if use.is_whole_path}
@@ -122,23 +123,25 @@ class _UseClassifier:
         self._join_argument_indexes = set(_indexes_of_join_arguments(instructions))
 
     def classify(self) -> Iterator[_Use]:
-        """Yield each literal, variable and attribute that is loaded, and how it is then used."""
+        """Yield each literal, variable and attribute, and whether it may be a complete path."""
+        # Pair each with the end of its expression, such as the ``/`` in ``ROOT / "data"``.
         loads = [
             (source, self._end_of_path(index))
             for index, instruction in enumerate(self._instructions)
             for source in _sources_loaded_by(instruction)
         ]
-        # ``end`` is the index of the last instruction of the path that begins with the load.
-        used_whole_directly = {source for source, end in loads if self._may_be_whole_path(end)}
+        possible_whole_paths = {source for source, end in loads if self._may_be_whole_path(end)}
 
         for source, end in loads:
-            following = self._instructions[end + 1]
+            consumer = self._instructions[end + 1]
             has_slash = isinstance(source, StringLiteral) and "/" in source.text
-            if following.name == "BUILD_CONST_KEY_MAP" and has_slash:
-                is_whole_path = True  # as in ``{"models/a": 0.7, "models/b": 0.3}``
-            elif following.name == "STORE_FAST":
-                # It is assigned to a local variable, so the uses of that variable decide.
-                is_whole_path = following.argument in used_whole_directly
+            if consumer.name == "BUILD_CONST_KEY_MAP" and has_slash:
+                # A dict key with a slash may be a path: ``{"models/a": 0.7, "models/b": 0.3}``.
+                is_whole_path = True
+            elif consumer.name == "STORE_FAST":
+                # After ``folder = "data"``, what matters is how the code uses ``folder``.
+                variable = consumer.argument
+                is_whole_path = variable in possible_whole_paths
             else:
                 is_whole_path = self._may_be_whole_path(end)
             yield _Use(source, is_whole_path)
@@ -175,7 +178,10 @@ class _UseClassifier:
         return _operation_of(previous) == ("LOAD_ATTR", "get") and current.name == "LOAD_CONST"
 
     def _is_followed_by_parameter(self, index: int) -> bool:
-        """Return whether a parameter that holds a file's name is appended to a value as it is."""
+        """Return whether the value at ``index`` is joined with a parameter that names a file.
+
+        An example is ``DATA / name`` in ``def load(name)``. The parameter must be used unchanged.
+        """
         following = self._instructions[index + 1 : index + 6]
         match [_operation_of(instruction) for instruction in following]:
             case [load, ("BINARY_OP", "/"), *_]:  # ``x / name``
@@ -186,27 +192,30 @@ class _UseClassifier:
 
             case [load, *rest] if index in self._join_argument_indexes:  # ``join(x, name, ...)``
                 # Only plain arguments may come before the call, unlike in ``name.lower()``.
-                others = [name for name, _ in rest if name not in ("LOAD_FAST", "LOAD_CONST")]
-                is_call_next = bool(others) and others[0] in _CALLS
+                non_loads = [name for name, _ in rest if name not in ("LOAD_FAST", "LOAD_CONST")]
+                is_call_next = bool(non_loads) and non_loads[0] in _CALLS
                 return load in self._name_parameter_loads and is_call_next
         return False
 
     def _is_followed_by_name(self, index: int) -> bool:
-        """Return whether a literal file or folder name is appended to a value."""
-        if self._instructions[index + 1].name.startswith("FORMAT"):  # ``f"{x}/a.csv"``
-            begins_name = index in self._name_ends
-            return begins_name and str(self._instructions[index + 2].argument).startswith("/")
+        """Return whether a literal name is appended to the value at ``index``: ``x / "a.csv"``."""
+        is_f_string_field = self._instructions[index + 1].name.startswith("FORMAT")
+        if is_f_string_field:  # ``f"{x}/a.csv"``
+            starts_file_name = index in self._name_ends
+            return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
 
         name_end = self._name_ends.get(index + 1)
         if name_end is None:
-            return False
+            return False  # the next value is not a literal name
 
-        operator = self._instructions[name_end + 1]
-        if _operation_of(operator) == ("BINARY_OP", "+"):  # ``x + "/a.csv"``
-            return bool(_FILE_NAME.fullmatch(str(self._instructions[name_end].argument)))
-        if operator.name == "BINARY_OP":  # ``x / "a"``
-            return _operation_of(operator) == _DIVIDE
-        return index in self._join_argument_indexes  # ``join(x, "a")``
+        name = self._instructions[name_end].argument
+        match _operation_of(self._instructions[name_end + 1]):
+            case "BINARY_OP", "+":  # ``x + "/a.csv"``
+                return bool(_FILE_NAME.fullmatch(str(name)))
+            case "BINARY_OP", operator:  # ``x / "a"``
+                return bool(operator == "/")
+            case _:  # ``os.path.join(x, "a")``
+                return index in self._join_argument_indexes
 
 
 def _sources_loaded_by(instruction: Instruction) -> list[Source]:
@@ -222,7 +231,10 @@ def _sources_loaded_by(instruction: Instruction) -> list[Source]:
 
 
 def _spans_of_literal_names(instructions: Sequence[Instruction]) -> Iterator[tuple[int, int]]:
-    """Yield the first and last index of each literal name, and of each f-string with a suffix."""
+    """Yield the first and last instruction index of each string that may name a file or folder.
+
+    That is a literal such as ``"data"``, or an f-string with a suffix, such as ``f"{day}.csv"``.
+    """
     for index, instruction in enumerate(instructions):
         if _loads_word(instruction):
             yield index, index
@@ -243,11 +255,12 @@ def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[in
         else:
             continue
 
-        # The operands are listed last first, so each key comes after its value or container.
-        key_spans = list(operand_spans(instructions, index, operand_count))[1::2]
-        for start, end in key_spans:
+        # The operands come in reverse order: value, key, value, key. So every second one is a key.
+        operands = list(operand_spans(instructions, index, operand_count))
+        for start, end in operands[1::2]:
             key = instructions[start]
-            if end - start == 1 and _loads_word(key) and "/" not in key.argument:
+            is_literal = end - start == 1 and _loads_word(key)
+            if is_literal and "/" not in key.argument:  # a key with a slash may be a path
                 yield start
 
 

@@ -1,4 +1,4 @@
-"""Finds a script's *home*: a name for its location that is the same in all checkouts of a project.
+"""Gives a script's location a name (its *home*) that is the same in all checkouts of a project.
 
 All scripts are called ``__main__``, so keys tell them apart by their homes, such as
 "shop/jobs/train.py". Git's files are only read: the program ``git`` would run commands that a
@@ -65,7 +65,8 @@ def possible_homes(path: str) -> Iterator[Home]:
         for project_name in _project_names(folder, path):
             yield _home_in_project(path, folder, project_name)
 
-    # A project without a name is a poor choice: it often only configures a tool for a subfolder.
+    # Fall back to the names of the folders. They come later because a pyproject.toml that declares
+    # no name often only configures a tool for a subfolder of the real project.
     for folder in projects:
         yield _home_in_project(path, folder, project_name=folder.name)
 

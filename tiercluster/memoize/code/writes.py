@@ -41,19 +41,20 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     ``writer`` is either the code itself, or a function that it calls. For example, this holds for
     ``if self.model is None: self.load()`` and a method ``load`` that assigns ``self.model``.
     """
-    calls_writer = code is not writer
-    if calls_writer and writer.co_name not in analyze(code).names_read:
-        return False
+    writer_is_other_function = code is not writer
+    if writer_is_other_function and writer.co_name not in analyze(code).names_read:
+        return False  # the code never calls it
 
+    # Go through the code in order, and look for a read of a name that is still to be written.
     not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
-            names = (use.name, *use.path)
-            if calls_writer and names[-1] == writer.co_name:
-                return False  # the call comes before any check
+            dotted_names = (use.name, *use.path)  # ("self", "model") for ``self.model``
+            if writer_is_other_function and dotted_names[-1] == writer.co_name:
+                return False  # the writer is called before any check
 
             not_yet_written.discard(_written_name(use))
-            if any(name in not_yet_written for name in names):
+            if any(name in not_yet_written for name in dotted_names):
                 return True
             if use.name in _ATTRIBUTE_CHECKS and not_yet_written:
                 return True  # `hasattr` or `getattr` may check any attribute
@@ -84,14 +85,25 @@ def writes_in(code: CodeType) -> Iterator[Write]:
             if name is None:
                 continue
 
-            # Disregard a parameter that also selects the destination, as in ``memo[key] = f(key)``.
-            # Python evaluates the destination last, so it consists of the remaining uses.
-            destination = uses[index:] if use.access is Access.WRITE else [use]
-            only_in_value = origins.parameters_behind(uses) - origins.parameters_behind(destination)
-            yield Write(name, is_from_arguments=bool(only_in_value))
+            yield Write(name, is_from_arguments=_stores_arguments(uses, index, origins))
 
             if name == use.name:  # a local container is filled, as in ``items.append(x)``
                 origins.record_flow(uses, into=name)
+
+
+def _stores_arguments(uses: Sequence[Use], write_index: int, origins: _ParameterOrigins) -> bool:
+    """Return whether a statement stores a value that is computed from the function's arguments.
+
+    An argument that also selects the destination is disregarded, as in ``memo[key] = load(key)``.
+    ``uses`` are the variables in the statement, and ``write_index`` is that of the one written to.
+    """
+    write = uses[write_index]
+    # An assignment evaluates its left side last, so all remaining uses belong to that side.
+    destination = uses[write_index:] if write.access is Access.WRITE else [write]
+
+    in_statement = origins.parameters_behind(uses)
+    in_destination = origins.parameters_behind(destination)
+    return bool(in_statement - in_destination)
 
 
 class _ParameterOrigins:

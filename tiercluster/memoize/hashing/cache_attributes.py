@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, instructions_of
+from tiercluster.memoize.code.bytecode import ITEM, Access, Event, Use, analyze, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.values.classes import MAX_CLASSES, package_of
@@ -40,9 +40,7 @@ class Role(Enum):
     """The purpose of an attribute: ordinary state, or some kind of cache."""
 
     STATE = auto()
-    CACHED_PROPERTY = (
-        auto()
-    )  # the value of a `functools.cached_property`, or of a similar descriptor
+    CACHED_PROPERTY = auto()  # the value of a `functools.cached_property`, or the like
     LAZY_VALUE = auto()  # ``if self._model is None: self._model = load()``
     MEMO = auto()  # ``if key not in self._found: self._found[key] = ...``, or named like a cache
     METADATA = auto()  # what a library adds to a finished object, such as the time of its last use
@@ -106,11 +104,17 @@ def _guess_role(kind: type, name: str) -> Role:
 
 def _guess_role_of_private(kind: type, name: str) -> Role:
     """Classify a private attribute by the ways in which the methods of its class write to it."""
+    # Both caches and ordinary state get reset to None, so such writes tell nothing.
     writes = _write_kinds(kind, name) - {_WriteKind.RESET}
-    if writes == {_WriteKind.LAZY_LOAD} or _is_behind_cython_property(kind, name):
+
+    is_only_loaded_lazily = writes == {_WriteKind.LAZY_LOAD}
+    if is_only_loaded_lazily or _is_behind_cython_property(kind, name):
         return Role.LAZY_VALUE
-    if writes and writes.isdisjoint(_POSSIBLE_MUTATIONS):
+
+    may_be_mutated = bool(writes & _POSSIBLE_MUTATIONS)
+    if writes and not may_be_mutated:  # each write only stores something that was missing
         return Role.MEMO
+
     if not is_user_code(kind) and _is_added_after_construction(kind, name):
         return Role.METADATA
     return Role.STATE
@@ -120,6 +124,7 @@ def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
     """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
 
     ``guess`` is the role that the code of the class ``kind`` suggests for the attribute ``name``.
+    It stands unless the value contradicts it.
     """
     value_type: type = type(value)
     match guess:
@@ -134,7 +139,8 @@ def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
             if value_type not in (bool, int, float):  # more than a flag, counter or timestamp
                 return Role.STATE
         case Role.CACHED_PROPERTY:
-            # An object from the class's own library is a view or an accessor, like ``df.plot``.
+            # If the value comes from the same library as its owner, it is only a view or an
+            # accessor, like ``df.plot``, and has no data of its own.
             if not is_user_code(value_type) and _has_base_in(kind, package_of(value_type)):
                 return Role.SCRATCH
         case Role.MEMO:
@@ -210,8 +216,8 @@ def _is_scratch(kind: type, name: str) -> bool:
     if _is_assigned_in(kind, "__hash__", name):
         return True  # a cached hash differs among processes
 
-    # A library's context manager saves there what ``__exit__`` will restore, unless the constructor
-    # gives the attribute a real value.
+    # A library's ``__enter__`` often saves a previous setting for ``__exit__`` to restore. Such an
+    # attribute starts out empty; if the constructor gives it a value, it is real state.
     if not is_user_code(kind) and _is_assigned_in(kind, "__enter__", name):
         constructors = [code for code in _methods_using(kind, name) if code.co_name == "__init__"]
         return all(_assigns_only_empty(constructor, name) for constructor in constructors)
@@ -231,7 +237,11 @@ def _is_assigned_in(kind: type, method_name: str, attribute: str) -> bool:
 
 
 def _is_added_after_construction(kind: type, name: str) -> bool:
-    """Return whether an attribute is neither declared, initialized, nor set from a variable."""
+    """Return whether an attribute looks like a note that a library adds to a finished object.
+
+    The class does not declare such an attribute, ``__init__`` does not mention it, and no method
+    copies a local variable into it. An example is ``self._last_used = time.time()``.
+    """
     is_declared = any(name in vars(base) for base in kind.__mro__)
     if is_declared:
         return False
@@ -269,7 +279,9 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
         return False
 
     # A private method may skip the check, since the public method that calls it has made it.
-    unchecked_readers = _with_callers(readers, methods) - _with_callers(checkers, methods)
+    methods_that_read = _with_callers(readers, methods)
+    methods_that_check = _with_callers(checkers, methods)
+    unchecked_readers = methods_that_read - methods_that_check
     return all(_PRIVATE_NAME.match(reader.co_name) for reader in unchecked_readers)
 
 
@@ -379,23 +391,26 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
             continue
 
         if use.access is not Access.WRITE:
-            if len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1]):  # ``self._model.fit(x)``
+            # A read changes the attribute only through a method such as ``self._model.fit(x)``.
+            if len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1]):
                 yield _WriteKind.MUTATE
             continue
 
-        # A cache is written only after a check such as ``if self._model is None``.
-        is_conditional = not events[index].always_runs
         if len(path) == 1:  # ``self._model = ...``
-            is_after_check = is_conditional and checks_before_writing(method, method)
+            is_after_check = _follows_check(method, events[index])
             yield _classify_assignment(method, name, is_after_check, is_user_class)
         elif path[1] == ITEM:  # ``self._squares[key] = ...``
-            is_after_check = is_conditional and checks_before_writing(method, method)
-            is_memo = is_after_check and _stores_memo_item(uses, index)
+            is_memo = _follows_check(method, events[index]) and _stores_memo_item(uses, index)
             yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
         elif is_user_class:  # ``self._model.limit = limit``
             assigned_name = name if path[-1] == ITEM else path[-1]
             if _assigns_from_arguments(method, assigned_name):
                 yield _WriteKind.MUTATE
+
+
+def _follows_check(method: CodeType, write: Event) -> bool:
+    """Return whether a method makes a write only after a check like ``if self._model is None``."""
+    return not write.always_runs and checks_before_writing(method, writer=method)
 
 
 def _classify_assignment(
@@ -418,8 +433,11 @@ def _classify_assignment(
     if is_after_check:
         return _WriteKind.LAZY_LOAD
 
-    # The caller may have made the check. Callers are only searched for in the user's classes.
-    return _WriteKind.UNCHECKED_LOAD if is_user_class else _WriteKind.MUTATE
+    # The check may be in another method, as in ``if self.model is None: self._load()``. Only the
+    # user's classes are searched for such checks, so assume the worst for a library's class.
+    if is_user_class:
+        return _WriteKind.UNCHECKED_LOAD
+    return _WriteKind.MUTATE
 
 
 def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
@@ -476,7 +494,7 @@ def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
             sources.append(_Source.OTHER)
         elif is_falsy_constant or value.name == "BUILD_MAP":  # such as None, 0 or ``{}``
             sources.append(_Source.EMPTY)
-        elif "FAST" in value.name:  # LOAD_FAST, or one of its variants
+        elif "FAST" in value.name:  # LOAD_FAST and its variants load a local variable
             sources.append(_Source.LOCAL_VARIABLE)
         else:
             sources.append(_Source.OTHER)

@@ -55,11 +55,13 @@ def exported_name(value: Any) -> str | None:
     if not isinstance(name, str):
         return None
 
-    # A ufunc does not know its module.
+    # A numpy ufunc does not know its module, so try the modules that usually define ufuncs.
     candidates = _UFUNC_MODULES if kind.__name__ == "ufunc" else (module_of(value),)
     for candidate in candidates:
         module = sys.modules.get(candidate)
-        if module is not None and _look_up(module, str(name)) is value and not is_user_code(module):
+        if module is None:
+            continue
+        if _look_up(module, str(name)) is value and not is_user_code(module):
             return f"{POSIX_NAMES.get(candidate, candidate)}.{name}"
     return None
 
@@ -82,15 +84,16 @@ def find_wrapped_function(wrapper: Any) -> Any:
     if is_user_code(kind):
         return None
 
-    # A wrapper may fake its ``__class__`` to look like a function or method. An object that fakes
-    # any other class is a proxy for data, and not a wrapper.
-    reported_class = wrapper.__class__
-    if reported_class not in (kind, FunctionType, MethodType):
+    # A proxy reports the ``__class__`` of its target. It wraps a function only if that is one.
+    is_proxy_for_data = wrapper.__class__ not in (kind, FunctionType, MethodType)
+    if is_proxy_for_data:
         return None
+
     if module_of(kind) == "joblib.memory":
         return wrapper.func
 
-    # `hasattr(wrapper, ...)` is avoided, since an RPC client pretends to have every attribute.
+    # Most wrappers keep the function in an attribute such as ``__wrapped__``. Do not test for it
+    # with `hasattr(wrapper, ...)`, since an RPC client pretends to have every attribute.
     instance_dict = peek_attribute(wrapper, "__dict__", default=())
     for name in _WRAPPED_ATTRIBUTES:
         if name in instance_dict or hasattr(kind, name):
@@ -98,7 +101,8 @@ def find_wrapped_function(wrapper: Any) -> Any:
             if callable(candidate):
                 return candidate
 
-    if kind.__name__ == "ufunc":  # only the garbage collector can see its Python function
+    # A numpy ufunc has no attribute for its Python function, but the garbage collector sees it.
+    if kind.__name__ == "ufunc":
         return next(filter(callable, gc.get_referents(wrapper)), None)
     return None
 

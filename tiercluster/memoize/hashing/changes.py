@@ -112,7 +112,8 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     if before.digest_without_caches != after.digest_without_caches:
         return True
 
-    # Reading a stream to its end is not a change, since nothing is left for the caller to read.
+    # Moving the position of a stream is a change, since the caller may go on reading from there.
+    # That does not apply at the end of the stream, where nothing is left to read.
     for old_position, new_position in zip(before.positions, after.positions, strict=False):
         if new_position != old_position and not new_position.is_at_end:
             return True
@@ -130,9 +131,10 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
 
 
 def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
-    """Remember the cache entries that a function has added to a value, so that keys omit them.
+    """Remember the entries that a function has added to an object's caches, so keys omit them.
 
-    Call this only for a value that is otherwise unchanged.
+    For example, a function may have read a cached property of its argument. The argument must still
+    have the same key on the next call. Call this only for a value that is otherwise unchanged.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         # A real cache always gets the same value for equal objects. If this entry has had another
@@ -142,7 +144,8 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
         if is_inconsistent and entry.role is not Role.METADATA:
             continue
 
-        # If loading has replaced a placeholder, keys continue to use the hash of the placeholder.
+        # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. Keep the
+        # placeholder's hash, which keys must go on using.
         replaced_digest = None
         if entry.role is Role.LAZY_VALUE and entry_id in before.entries:
             replaced_digest = before.entries[entry_id].digest
@@ -187,10 +190,16 @@ def _new_or_changed_entries(before: Fingerprint, after: Fingerprint) -> dict[byt
 
 
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
-    """Return advice for the warning about an object that changes whenever it is used."""
+    """Return advice for the warning about an object that changes whenever it is used.
+
+    The usual advice is to declare the object constant, so that its changes are ignored.
+    """
     class_names = {name for kind in before.kinds for name in class_and_base_names(kind)}
-    if class_names & _RANDOM_GENERATORS:
-        return _PASS_SEED  # as a constant, a generator would seem to repeat its numbers
+
+    # Ignoring the changes of a random generator would make each call return the same numbers.
+    holds_random_generator = bool(class_names & _RANDOM_GENERATORS)
+    if holds_random_generator:
+        return _PASS_SEED
 
     counters = _changed_counters(before, after)
     if 0 < len(counters) <= MAX_COUNTERS:
@@ -211,15 +220,19 @@ def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
         if old.class_name != new.class_name or old.names != new.names:
             return []  # the structure has changed, so the objects cannot be compared
 
-        changed_names = []
-        value_types = set()
-        for name, old_value, new_value in zip(
-            old.names, old.descriptions, new.descriptions, strict=True
-        ):
-            if type(name) is str and digest_of(old_value) != digest_of(new_value):
-                changed_names.append(f"{old.class_name}.{name}")
-                value_types |= {type(old_value), type(new_value)}
-
-        if changed_names:
-            return changed_names if value_types <= {int, float} else []
+        changes = _changed_attributes(old, new)
+        if changes:
+            value_types = {type(value) for old_and_new in changes.values() for value in old_and_new}
+            are_all_numbers = value_types <= {int, float}
+            return [f"{old.class_name}.{name}" for name in changes] if are_all_numbers else []
     return []
+
+
+def _changed_attributes(old: ObjectSnapshot, new: ObjectSnapshot) -> dict[str, tuple[Any, Any]]:
+    """Return the old and the new value of each attribute that differs between two snapshots."""
+    attributes = zip(old.names, old.descriptions, new.descriptions, strict=True)
+    return {
+        name: (old_value, new_value)
+        for name, old_value, new_value in attributes
+        if type(name) is str and digest_of(old_value) != digest_of(new_value)
+    }

@@ -180,6 +180,8 @@ class Settings:
         current = Settings(self._client, self._function)
         if current.digest != self.digest:
             return False
+
+        # The hash leaves out objects such as hooks, so check that they are still the same ones.
         return all(map(is_, current.foreign_objects, self.foreign_objects))
 
     def _describe_component(self, component: Any) -> list[Any]:
@@ -194,8 +196,10 @@ class Settings:
         description: list[Any] = [kind.__name__]
         for name, role in _roles_of_possible_settings(kind, tuple(attrs)).items():
             value = attrs[name]
+            # Upgrading the library must not change the key, although it changes the version
+            # string and may add options that are None.
             if value is None or value is self._library_version:
-                continue  # an upgrade changes the version and adds unset options, but not the key
+                continue
 
             if self._is_setting(kind, name, role, value):
                 setting = self._describe_attribute(name, value)
@@ -233,6 +237,7 @@ class Settings:
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
         """Return whether a container or helper object in a private attribute holds settings.
 
+        A dict of default headers does, for example, but a serializer or a lookup table does not.
         ``owner`` is the class that has the attribute ``name``.
         """
         # Configuration classes define equality, unlike machinery such as a serializer.
@@ -253,7 +258,7 @@ class Settings:
 
     def _describe_attribute(self, name: str, value: Any) -> Any:
         """Describe one setting, with special handling for credentials and mounted transports."""
-        # Credentials that hold a callback renew themselves.
+        # Credentials that hold a callback renew themselves, so their current value means nothing.
         if name.endswith("credentials") and any(map(callable, attributes(value).values())):
             self.has_credentials_provider = True
             return "provider"
@@ -309,25 +314,31 @@ class Settings:
 
 @lru_cache(MAX_CLASSES)
 def _roles_of_possible_settings(kind: type, names: tuple[str, ...]) -> dict[str, Role]:
-    """Classify the attributes of an API client's component as ordinary state or as caches.
+    """Return the purpose of each attribute of an API client, or of one of its helper objects.
 
     Options such as timeouts and proxies are left out, since they do not affect the answers.
     """
-    known_to_library = names_in_library(kind) if may_be_client(kind) else frozenset(names)
+    # An attribute of a client that its library never mentions was added by the application.
+    added_by_application = set(names) - names_in_library(kind) if may_be_client(kind) else set()
 
     roles = {}
     for name in names:
-        if name not in known_to_library:
-            roles[name] = Role.STATE  # the application has added it, so it may mean anything
-        elif _TRANSPORT_OPTION().search(name):
-            continue
-        elif _POOL_NAME().search(name):
-            roles[name] = Role.SCRATCH
-        else:
-            role = cache_roles(kind, (name,)).get(name, Role.STATE)
-            # What a library adds to a client after its construction may well be a setting.
-            roles[name] = Role.STATE if role is Role.METADATA else role
+        if name in added_by_application:
+            roles[name] = Role.STATE  # its meaning is unknown, so it has to be hashed
+        elif not _TRANSPORT_OPTION().search(name):
+            roles[name] = _role_of_library_attribute(kind, name)
     return roles
+
+
+def _role_of_library_attribute(kind: type, name: str) -> Role:
+    """Return whether an attribute of a client library's class is state, a cache or a pool."""
+    if _POOL_NAME().search(name):
+        return Role.SCRATCH  # connection pools never affect the answers
+
+    role = cache_roles(kind, (name,)).get(name, Role.STATE)
+    if role is Role.METADATA:
+        return Role.STATE  # what a library adds to a finished client may well be a setting
+    return role
 
 
 def _is_software_header(header: object, value: object) -> bool:
@@ -365,9 +376,12 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
     else:
         children = list(attributes(value).values())
 
+    if max_depth <= 0:
+        return []
+
     foreign_objects = []
     for child in children:
-        if max_depth > 0 and type(child) not in PRIMITIVES:
+        if type(child) not in PRIMITIVES:
             foreign_objects += _find_foreign_objects(child, client_class, max_depth - 1)
     return foreign_objects
 
@@ -417,7 +431,7 @@ class _JarInUse:
             self._initial_values = _cookies_to_hash(jar, function)
 
     def record_received_cookies(self) -> None:
-        """Make each cookie that a server has set since then be hashed as it was before."""
+        """Remember the original value of each cookie that a server has set during the call."""
         with self.jar._cookies_lock:
             for cookie in set(self.jar) - self._initial_cookies:
                 is_from_server = bool(cookie.domain)  # the program's own cookies have no domain
@@ -429,28 +443,39 @@ class _JarInUse:
 
 
 def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
-    """Return the cookie values that belong in a cached function's key.
+    """Return the values of a jar's cookies as they belong in the key of a cached function.
 
-    A cookie that the function itself has received keeps the value that it had before.
+    Cookies that servers have set in their responses to this very function are ignored. Otherwise,
+    each call would change the key of the next one.
     """
-    scope = current_scope.get()
-    if scope:
-        scope.jars[id(jar)] = jar  # so that `receiving_cookies` watches it while the function runs
+    _watch_jar_during_call(jar)
 
     with jar._cookies_lock:
-        # Another call of the function may be running, and may already have received cookies.
-        for running in list(_jars_in_use):
-            if running.jar is jar and running.function == function:
-                running.record_received_cookies()
-                break
+        _record_cookies_of_running_call(jar, function)
 
         values = {}
         for cookie in jar:
-            earlier_values = _values_before_receipt.get(cookie, {})
-            value = earlier_values.get(function, cookie.value)
+            # If a response to the function has changed the cookie, use its value from before.
+            original_values = _values_before_receipt.get(cookie, {})
+            value = original_values.get(function, cookie.value)  # None if a response created it
             if value is not None and not _ROUTING_COOKIE().fullmatch(cookie.name):
                 values[_cookie_id(cookie)] = value
         return values
+
+
+def _watch_jar_during_call(jar: Any) -> None:
+    """Register a cookie jar, so that `receiving_cookies` watches it while the function runs."""
+    scope = current_scope.get()
+    if scope:
+        scope.jars[id(jar)] = jar
+
+
+def _record_cookies_of_running_call(jar: Any, function: str) -> None:
+    """If another call of the function is using the jar, record the cookies it has got so far."""
+    for running in list(_jars_in_use):
+        if running.jar is jar and running.function == function:
+            running.record_received_cookies()
+            return
 
 
 def _cookie_id(cookie: Any) -> _CookieId:

@@ -87,8 +87,8 @@ class Nesting(NamedTuple):
         if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
             return False
 
-        # For hashable objects, the key must be the same whether equal ones are one object or
-        # several. So do not look at their identities, and assume that there is a cycle.
+        # The hash must not depend on whether equal hashable values are one object or several. So
+        # the test by id below cannot be used for them, and a cycle has to be assumed.
         if isinstance(sample, Hashable):
             return True
 
@@ -227,12 +227,13 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
         if sum(map(len, containers)) > MAX_CELLS * len(rows):
             return None
 
-        if tuple in container_types:
+        if tuple in container_types:  # search the tuples too, but leave them out of the result
             lists_and_dicts += filterfalse(tuple.__instancecheck__, containers)
         else:
             lists_and_dicts += containers
 
-        # The quickest way to get all their items. It omits only dict keys that are strings.
+        # The garbage collector lists the items of all these containers in one quick call. It omits
+        # only dict keys that are strings, which need no search.
         level = gc.get_referents(*containers)
     return None
 
@@ -345,7 +346,9 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     previous = memo.known.get(layout)
     if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
         return previous.digest
-    if memo.known.pop(layout, None):  # an element has been replaced since then
+
+    outdated = memo.known.pop(layout, None)
+    if outdated is not None:
         memo.element_count -= array.size
 
     copy = array.flatten()

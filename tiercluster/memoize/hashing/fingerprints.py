@@ -364,7 +364,7 @@ class Description:
         return self.fingerprint(value)
 
     def fingerprint(self, value: Any) -> Fingerprint:
-        """Return two hashes of a value: one with its internal caches, and one without them.
+        """Return the hashes of a value, both with and without caches such as cached properties.
 
         Raises:
             TypeError: A part other than a cache cannot be hashed.
@@ -386,8 +386,8 @@ class Description:
             raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
-        # Remember the objects whose identity matters. If a later value, such as the next argument,
-        # contains one of them again, its hash will show that.
+        # ``f(a, a)`` needs another key than ``f(a, b)``, even if ``a`` and ``b`` have equal state.
+        # So give each object whose identity matters a reference that later arguments will reuse.
         self._earlier_objects += self._graph.numbered
         for numbered in self._graph.numbered:
             self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
@@ -415,7 +415,11 @@ class Description:
         return self._walk(value)
 
     def _walk(self, value: Any) -> bytes:
-        """Describe a value and then each object that was queued on the way, and hash it all."""
+        """Hash a value, including the nested objects that `describe` puts off until later.
+
+        `describe` queues an object instead of descending into it if the object contains itself, is
+        nested too deeply, or is compared by identity.
+        """
         graph = _Graph()
         self._graph = graph
         outer_context = self._context
@@ -424,7 +428,7 @@ class Description:
         try:
             while graph.queue:
                 graph.dequeued, self._context = graph.queue.popleft()
-                # Skip an object that was found inside a handle, such as a database connection.
+                # The contents of a handle, such as a database connection, are not hashed.
                 is_inside_handle = id(self._context.possible_handle) in self._handles
                 if not is_inside_handle:
                     description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
@@ -447,16 +451,17 @@ class Description:
                 return self._describe_constant(value, constant)
 
         kind: Any = type(value)
-        if kind in PRIMITIVES:
+        if kind in PRIMITIVES:  # None, a number or a string
             return value
 
-        # Code can tell one list that occurs twice from two equal lists. So record each occurrence
-        # of a mutable object, except inside a library's objects, which share data as they please.
+        # ``[a, a]`` and ``[a, a.copy()]`` behave differently once ``a`` is modified, so they need
+        # different hashes. To tell them apart, keep a list of the user's mutable objects.
         is_mutable = kind.__hash__ is None
         if is_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables.append(value)
 
-        # Describing a date or a short list again is quicker than remembering its description.
+        # Large objects are described only once, even if they occur often. For a date, a Decimal or
+        # a short list, that bookkeeping would cost more than it saves.
         if kind in SCALARS or (kind in _INLINE_CONTAINERS and _is_small(value)):
             return self._describe_or_skip(value, max_depth)
         return self._describe_once(value, max_depth)
@@ -489,8 +494,8 @@ class Description:
         finally:
             graph.in_progress.discard(value_id)
 
-        # The description omits internal caches, such as cached properties. Remember that this
-        # object has some, so that a later occurrence can be told from a copy with other caches.
+        # Caches such as cached properties are hashed later, and are not in the description. So
+        # remember where this object was, to tell it from an equal one whose caches differ.
         contains_caches = len(graph.deferred_entries) > cache_entry_count
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
@@ -645,11 +650,12 @@ class Description:
     def _visit_references(self, texts: Sequence[str]) -> None:
         """Record the environment variables (``"${RATE}"``) and data files that strings name."""
         graph = self._graph
+        # Skip the strings that are known to name nothing. Hot path: that filter runs in C.
         for text in filterfalse(graph.plain_strings.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
                 graph.environment += [(name, val) for name, val in variables if val is not None]
-                self._require_rehashing()
+                self._require_rehashing()  # the variables may change while the string stays
                 continue
 
             path = data_path_in(text)
@@ -713,15 +719,16 @@ class Description:
     # --- constants ------------------------------------------------------------------------------
 
     def find_constant(self, value: Any) -> Constant | None:
-        """Return what `tiercluster.constant` has recorded about a value, if that may be used.
+        """Return the precomputed hash of a value that was declared with `tiercluster.constant`.
 
-        None means that the value has to be hashed like any other.
+        Return None if there is none or it cannot be used. The value must then be hashed as usual.
         """
         constant = DECLARED_CONSTANTS.get(id(value))
         if constant is None or not self.trusts_constants:
             return None
 
-        # A ``hash_by`` function may know more than the value holds, such as a version.
+        # The recorded hash was computed without the user's custom hash functions (``hash_by``). If
+        # one of them applies to a part of the value, the value must be hashed again with it.
         if self._hash_by and _may_apply_to_any(self._hash_by, constant.kinds):
             return None
 
@@ -754,8 +761,8 @@ class Description:
     def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
         """Hash one batch of the items of a long collection.
 
-        The hash of a full batch of JSON-like rows is memoized, because recognizing such rows by
-        their serialized bytes is much quicker than describing them.
+        A full batch of JSON-like rows is looked up by its serialized bytes, in case it has been
+        hashed before. That is much quicker than describing the rows again.
         """
 
         def compute_digest(description: Description) -> bytes:
@@ -767,11 +774,12 @@ class Description:
         if not (is_worth_memoizing and can_memoize):
             return compute_digest(self)
 
-        containers = columns.containers_in_plain_rows(rows)
+        containers = columns.containers_in_plain_rows(rows)  # None unless the rows are JSON-like
         if containers is None or not self._accept_plain_rows(rows, containers):
             return compute_digest(self)
 
-        # A memoized hash must not depend on what this walk has visited so far.
+        # The hash will be reused for other values, so compute it with a fresh `Description`, which
+        # knows nothing of the objects that this one has seen.
         child = self._create_child(hash_by={})
         child._graph = _Graph()
         return remembered(
@@ -791,7 +799,8 @@ class Description:
     def _describe_column(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
         """Describe a list of values for hashing, in bulk where possible, since that is quicker.
 
-        The first item of the result is a tag that says which method was used.
+        The first item of the result is a tag that says which method was used. ``nesting`` limits
+        how far the values may be split into lists of their components.
         """
         if len(items) < MIN_ROWS:  # too few to gain anything from the bulk methods
             return ["few", *self._describe_items(items, max_depth)]
@@ -823,18 +832,21 @@ class Description:
         return columns.digest_of_primitives(primitives, kinds)
 
     def _describe_group(self, group: Column, max_depth: int, nesting: Nesting) -> list[Any] | None:
-        """Describe many values of one class by splitting them into columns.
+        """Describe many values of one class at once, by splitting them into lists of components.
 
-        For example, many dicts become one column of all their keys and one of all their values.
-        Return None if the values must be described one by one instead.
+        For example, many dicts become one list (a *column*) of all their keys and one of all their
+        values. Return None if the values must be described one by one instead.
         """
         if max_depth <= 0 or nesting.may_be_cyclic(group) or self._needs_special_rule(group):
             return None
 
         kind: Any = type(group[0])
         are_records = is_record(kind)  # instances of a plain data class
-        split = self._split_records if are_records else columns.split_into_columns
-        group_columns = split(group, nesting.max_cells_for(group))
+        max_column_length = nesting.max_cells_for(group)
+        if are_records:
+            group_columns = self._split_records(group, max_column_length)
+        else:
+            group_columns = columns.split_into_columns(group, max_column_length)
         if group_columns is None:
             return None
 
@@ -899,19 +911,16 @@ class Description:
         if has_internal_caches:
             return None
 
+        # Without ``__eq__``, it matters which of the objects are the same one.
         if is_compared_by_identity(kind):
             may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
-            if may_be_sentinel:
+            if may_be_sentinel or not self._are_all_new(records):
                 return None
-
-            # Number the objects, so that the hash shows if one of them occurs again later.
-            are_all_new = self._assign_numbers(records)
-            if not are_all_new:
-                return None
+            self._assign_numbers(records)
         return [*attribute_columns, extras]
 
-    def _assign_numbers(self, records: Column) -> bool:
-        """Give each record a reference number. Return False instead if any was visited before."""
+    def _are_all_new(self, records: Column) -> bool:
+        """Return whether these objects are all distinct, and none has been described before."""
         graph = self._graph
         ids = set(map(id, records))
         has_duplicates = len(ids) < len(records)
@@ -920,13 +929,14 @@ class Description:
 
         visited_tables = [graph.descriptions, self._earlier_references]
         visited_tables += [enclosing.descriptions for enclosing in self._enclosing_graphs]
-        if any(visited.keys() & ids for visited in visited_tables):
-            return False
+        return not any(visited.keys() & ids for visited in visited_tables)
 
+    def _assign_numbers(self, records: Column) -> None:
+        """Give each object a number, which represents it in the hash if it occurs again."""
+        graph = self._graph
         for number, record in enumerate(records, start=len(graph.numbered)):
             graph.descriptions[id(record)] = ["number", number]
         graph.numbered += records
-        return True
 
     def _visit_group(self, group: Column) -> None:
         """Record values that are described in bulk, and so do not pass through `describe`."""
@@ -937,9 +947,12 @@ class Description:
     # --- the internal caches of objects ---------------------------------------------------------
 
     def _remove_caches(self, value: Any, attrs: dict[str, Any]) -> dict[str, Any]:
-        """Return an object's attributes without its internal caches, which are hashed later."""
+        """Return an object's attributes without its internal caches, such as cached properties.
+
+        The caches are queued, to be hashed separately after the object.
+        """
         kind: type = type(value)
-        self._graph.objects += 1
+        self._graph.objects += 1  # queued caches identify their owner by this count
         guessed_roles = cache_roles(kind, tuple(attrs))
         if not guessed_roles:
             return attrs
@@ -958,8 +971,12 @@ class Description:
         return self._context.holder is Holder.WRAPPER
 
     def _defer_cache(self, name: str, role: Role, value: Any) -> None:
-        """Queue the entries of the cache in the attribute ``name``, to be hashed after the walk."""
-        # Each entry is a key and a value. The key is ``()`` if the attribute holds a single value.
+        """Queue the contents of an object's internal cache, to be hashed after the object itself.
+
+        ``name`` and ``value`` are those of the attribute that holds the cache. A memo dict is
+        queued item by item, and any other cache as a whole.
+        """
+        # Each entry is a pair: ``((key,), item)`` for an item of a dict, or else ``((), value)``.
         entries: list[tuple[tuple[Any, ...], Any]]
         if role is Role.MEMO and type(value) in _DICT_TYPES:
             entries = [((key,), item) for key, item in list(value.items())]
@@ -1015,21 +1032,21 @@ class Description:
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
 
-        fill = find_fill(entry_id, entry)  # the record that a cached function has made this entry
+        fill = find_fill(entry_id, entry)
         if fill is None:
-            # The program itself may have assigned the entry, so it can affect the result.
+            # No cached function has added the entry, so the program may have. Put it in the key.
             caches.entries_in_key.append([entry_id, fingerprint.digest])
             caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
         elif fill.replaced_digest:
-            # Use what was there before the cached function ran, so that the key stays the same.
+            # A cached function has overwritten a placeholder. Keep hashing that placeholder.
             caches.entries_in_key.append([entry_id, fill.replaced_digest])
 
     def _add_details(self, digest_without_caches: bytes, cache_entries: list[list[bytes]]) -> bytes:
         """Extend a value's hash with details such as its caches and the positions of its streams.
 
-        These details belong in a key. They are added separately because they can change while the
-        value is merely read, and the hash without them serves to detect mutations.
+        These details belong in a cache key, but merely reading the value may change them. So they
+        are kept out of ``digest_without_caches``, which is used to detect real mutations.
         """
         graph = self._graph
         caches = [cache_entries, graph.cache_owner_repeats] if cache_entries else []
@@ -1060,6 +1077,10 @@ class Description:
 
         An unhashable entry does not raise an error, because it may yet be left out of the key. The
         fingerprint carries the error message instead.
+
+        Args:
+            entry: An entry of an object's internal cache, such as a cached property.
+            enclosing_graphs: The objects described so far, to which the entry may refer back.
         """
         self._enclosing_graphs = enclosing_graphs
         self._context = entry.context
@@ -1076,7 +1097,7 @@ class Description:
     # --- arrays and tables ----------------------------------------------------------------------
 
     def _describe_table(self, type_name: str, value: Any, max_depth: int) -> Any:
-        """Describe an array, tensor or data frame by the components that it is serialized as.
+        """Describe an array, tensor or data frame by its components, such as its dtype and data.
 
         ``type_name`` names its class, as in "numpy.ndarray".
         """
@@ -1085,19 +1106,22 @@ class Description:
         if is_from_torch and hasattr(value, "requires_grad"):
             self.has_tensors = True
 
+        # An array of Python objects holds only pointers, so hash the objects themselves.
         if type_name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
-            # The array holds Python objects. ``flags.fnc`` says whether it is in Fortran order.
             hash_elements = partial(self._hash_separately, hash_by={})
             digest = columns.digest_of_object_array(value, hash_elements)
-            return [type_name, value.shape, value.flags.fnc, digest]
+            is_fortran_order = value.flags.fnc
+            return [type_name, value.shape, is_fortran_order, digest]
 
         kind: type = type(value)
-        shape = library_shape(kind)
-        split = shape.key or shape.components  # some types have a special form for cache keys
+        serializer = library_shape(kind)
+        split = serializer.key or serializer.components  # some types have a special form for keys
         try:
             components = list(split(value))
         except TypeError:  # for example, a data frame with a custom attribute
-            if is_from_torch:  # its pickle would miss the same data, such as the autograd graph
+            # Fall back to the object's pickled state, but not for a tensor: its pickle would also
+            # leave out data that matters, such as the autograd graph.
+            if is_from_torch:
                 raise
             return self._describe_object(value, max_depth)
 
@@ -1166,16 +1190,20 @@ class Description:
             return ["imported", exported_name]
 
         if kind is FunctionType:
-            # A library's callback inside an object such as a web request may lead to the whole
+            # Inside an object such as a web request, a library's closure may refer to the whole
             # application, which is too much to hash.
             if self._context.possible_handle is not None and callables.is_library_closure(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._add_definition(value, callables.function_symbol(value))]
 
         if kind in (MethodType, partial):
-            return None
+            return None  # these are described as objects, by their function and arguments
+
+        # The value may be a decorator's object, such as the result of `numpy.vectorize`.
         wrapped = callables.find_wrapped_function(value)
-        return self._describe_wrapper(value, wrapped, max_depth) if wrapped else None
+        if not wrapped:
+            return None
+        return self._describe_wrapper(value, wrapped, max_depth)
 
     def _describe_wrapper(self, wrapper: Any, wrapped: Any, max_depth: int) -> list[Any]:
         """Describe the object that a library's decorator, such as `numpy.vectorize`, returns.
@@ -1184,14 +1212,15 @@ class Description:
         """
         kind: type = type(wrapper)
         self._record_module(package_of(kind))
-        if kind is LRU_CACHE_WRAPPER:
+        if kind is LRU_CACHE_WRAPPER:  # from `functools.lru_cache`
             function_name = str(getattr(wrapper, "__name__", "a function"))
             self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
 
         wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None for other libraries
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
 
-        # A private attribute that changes after construction is a cache or compiled code.
+        # The wrapper's attributes are the decorator's options, except for private ones that its
+        # methods assign later. Those hold a cache or compiled code.
         state = callables.wrapper_state(wrapper)
         options = {
             name: option
@@ -1301,9 +1330,15 @@ class Description:
         return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
 
     def _describe_special_instance(self, value: Any, max_depth: int) -> list[Any] | None:
-        """Describe an object that is not hashed by its attributes alone; None for any other."""
+        """Describe a logger, lock, singleton, API client, or object whose identity matters.
+
+        Return None for any other object, which is described by its class and attributes instead.
+
+        Raises:
+            TypeError: The object is already known to contain something unhashable.
+        """
         kind: type = type(value)
-        if id(value) in self._handles:  # already known to contain something unhashable
+        if id(value) in self._handles:
             raise self._handles[id(value)].error
 
         # A logger or a lock does not affect results, so it is skipped. But not inside a library's
@@ -1334,11 +1369,15 @@ class Description:
 
         # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
         generic_alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
-        type_hint = generic_alias and self.describe(type_structure(generic_alias), max_depth)
+        type_hint = generic_alias
+        if generic_alias:
+            type_hint = self.describe(type_structure(generic_alias), max_depth)
 
         if state.is_direct or is_user_code(kind):
             return ["object", self._describe_class(kind), contents, type_hint]
-        # State from a pickle includes the constructor, so the class need not be importable.
+
+        # The state came from ``__reduce__``, which also names the object's constructor. That
+        # identifies the object well enough even if its class cannot be imported by name.
         return ["object", self.describe_any_class(kind), contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
@@ -1347,8 +1386,8 @@ class Description:
         graph = self._graph
         if kind not in graph.singleton_names:
             singletons = find_singletons(kind)
-            graph.kept_alive += singletons.values()
-            # If an object has several names, the first one wins.
+            graph.kept_alive += singletons.values()  # so that no other object reuses their ids
+            # Go backwards, so that the first name wins if an object has several.
             graph.singleton_names[kind] = {
                 id(singleton): name for name, singleton in reversed(singletons.items())
             }
@@ -1428,17 +1467,21 @@ class Description:
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
 
-        # Connections and similar handles are compared by identity. So are callables and machine
-        # learning models, but their state always matters.
+        # A library's object without ``__eq__`` may be a connection or the like, whose state is
+        # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
         may_be_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
-        if may_be_handle and possible_handle is None:
+        if may_be_handle and possible_handle is None:  # keep the outermost one
             possible_handle = value
         return _Context(holder, possible_handle)
 
     def _describe_state(
         self, value: Any, state: State, context: _Context, max_depth: int
     ) -> list[Any]:
-        """Describe an object's state as three lists: attribute names, their values, and extras."""
+        """Describe an object's state by its attribute names, their values, and its other data.
+
+        ``context`` says whether the state is the user's data or a library's. It is in effect until
+        this method returns.
+        """
         outer_context = self._context
         self._context = context
         try:
@@ -1446,7 +1489,7 @@ class Description:
             self.paths += state.paths
 
             values = self._describe_items(attrs.values(), max_depth)
-            if _are_few_identifiers(attrs):  # the usual case, which needs no description
+            if _are_few_identifiers(attrs):  # ordinary names can be hashed as they are
                 names = list(attrs)
             else:
                 names = self._describe_items(attrs, max_depth)
@@ -1462,8 +1505,8 @@ class Description:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
         if self._context.holder is Holder.WRAPPER:
-            # The object is a decorator's wrapper. Its options are in its pickle. A complex object
-            # that the pickle omits is probably compiled code, so leave that out.
+            # In a decorator's object, only the options matter. A complex attribute that the object
+            # does not pickle is probably compiled code rather than an option, so leave it out.
             attrs = {
                 name: attribute
                 for name, attribute in attrs.items()

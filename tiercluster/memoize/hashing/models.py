@@ -267,6 +267,7 @@ def _vocabulary_state(vocab: Any) -> State:
     # Each rule is a flag, such as IS_STOP, and the function that computes it for a word.
     getters = vocab.lex_attr_getters
     rules = {(flag, test) for flag, test in getters.items() if flag in _WORD_FLAG_IDS}
+
     # spaCy's own functions always give the same answer, which can be memoized. Other rules, such as
     # the `partial` that holds the stop words, may change.
     fixed_rules = frozenset((flag, test) for flag, test in rules if package_of(test) == "spacy")
@@ -434,10 +435,11 @@ def _image_file_state(image: Any) -> State:
 
     exif = {"_exif": None if image._exif is None else image._exif.tobytes()}
     attrs = _sorted_without(attributes(image), _IMAGE_INTERNALS)
-    attrs["filename"] = os.fsencode(image.filename)  # a str would make the file part of the key
+    # Hash the name as bytes, since a str that names a file would make that file an input too.
+    attrs["filename"] = os.fsencode(image.filename)
 
-    is_loaded = image._im is not None
-    if not is_loaded:
+    are_pixels_loaded = image._im is not None
+    if not are_pixels_loaded:
         file_digest = _remember_unloaded(image, attrs).file_digest
         return State(attrs | exif, extras=(file_digest,))
 

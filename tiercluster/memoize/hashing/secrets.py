@@ -63,12 +63,10 @@ def is_secret(name: str, value: str | None) -> bool:
 @lru_cache(MAX_CLASSES)
 def may_hold_secret(name: object) -> bool:
     """Return whether an attribute of this name is a usual place for a credential."""
-    if (
-        type(name) is not str
-        or name.upper().endswith(NOT_THE_SECRET)
-        or PAGE_TOKEN_NAME().search(name)
-    ):
+    if type(name) is not str:
         return False
+    if name.upper().endswith(NOT_THE_SECRET) or PAGE_TOKEN_NAME().search(name):
+        return False  # such as ``secret_name`` or ``next_token``
     return name.endswith(("key", "headers")) or bool(_SECRET_NAME().search(name))
 
 
@@ -129,6 +127,7 @@ def _is_surely_credential(name: str, value: str) -> bool:
     if _AMBIGUOUS_NAME().search(name):  # such as SORT_KEY or MASK_TOKEN
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
 
+    # A short word or number, such as "postgres", may also occur as ordinary data.
     is_prefixed_key = name.upper().endswith("KEY") and not value.isalnum()  # such as "sk-test"
     is_short_word = len(value) < MIN_KEY_CHARS and _WORDS_OR_NUMBER().fullmatch(value)
     if is_short_word and not is_prefixed_key:

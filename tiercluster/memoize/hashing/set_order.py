@@ -56,7 +56,7 @@ class SetSorter:
         if memo_key not in self._digests:
             lazy_digests = (self._rough_hash(part, depth - 1) for part in _parts_of(value))
             if kind in (set, frozenset):
-                part_digests = sorted(lazy_digests)
+                part_digests = sorted(lazy_digests)  # all of them, as a set has no stable "first"
             else:
                 part_digests = list(islice(lazy_digests, MAX_PARTS))
 

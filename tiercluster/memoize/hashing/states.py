@@ -88,7 +88,8 @@ def state_of(value: Any) -> State:
     if base is object and is_user_code(kind) and _is_immutable_class(kind):
         return _state_of_immutable(value)
 
-    # The user's ``__getstate__`` is ignored, because it may omit attributes that affect results.
+    # Read a pure Python object directly, unless a library defines how to pickle it. The user's own
+    # ``__getstate__`` is ignored, because it may omit attributes that affect results.
     if _has_no_native_data(base) and (is_user_code(kind) or not _customizes_pickling(kind)):
         return _state_from_attributes(value)
 
@@ -247,7 +248,8 @@ def find_singletons(kind: type) -> dict[str, Any]:
     if is_user_code(kind) or module == "builtins":
         return {}
 
-    # The program may fill a mutable object with its settings, or a proxy such as Abseil's flags.
+    # A name is not enough for a mutable object or a proxy, such as Abseil's FLAGS, because the
+    # program may store its own settings in it.
     is_mutable = kind.__hash__ is None
     if is_mutable or is_proxy(kind):
         return {}
@@ -298,7 +300,11 @@ def _customizes_pickling(kind: type) -> bool:
 
 
 def _state_from_pickle_protocol(value: Any) -> State:
-    """Return an object's state from ``__reduce__``, ignoring overrides in the user's subclasses."""
+    """Return the state that pickle would store for an instance of a library's class.
+
+    Raises:
+        TypeError: The class cannot be pickled, or its pickle would not contain its data.
+    """
     kind: type = type(value)
     base = native_base(kind)
     library_class = _nearest_library_class(kind)
@@ -317,7 +323,8 @@ def _state_from_pickle_protocol(value: Any) -> State:
     if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
         return State(_attributes(value), is_direct=True)
 
-    if reduction.state is None and reduction.list_items is None and reduction.dict_items is None:
+    has_no_items = reduction.list_items is None and reduction.dict_items is None
+    if reduction.state is None and has_no_items:
         # A pickle with only constructor arguments may hide an open file or socket.
         _refuse_if_holds_os_resource(value)
     return _state_from_reduction(value, library_class, reduction)
@@ -332,9 +339,14 @@ def _nearest_library_class(kind: type) -> type:
 
 
 def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction) -> State:
-    """Combine the result of ``__reduce__`` with the relevant attributes that it leaves out."""
+    """Convert the result of an object's ``__reduce__`` to a `State` that can be hashed.
+
+    Attributes that may affect results are included even if ``__reduce__`` leaves them out.
+    """
     pickled_attrs, other_state = _split_pickled_state(reduction.state, value)
-    if type(pickled_attrs.get("__dict__")) is dict:  # as in the state of a pydantic model
+
+    # A pydantic model nests its fields, and its cached properties, under the key "__dict__".
+    if type(pickled_attrs.get("__dict__")) is dict:
         fields = _without_private_caches(library_class, pickled_attrs["__dict__"])
         pickled_attrs = pickled_attrs | {"__dict__": fields}
 
@@ -385,22 +397,26 @@ def reducer_of(kind: type) -> Callable[[Any], Any] | None:
 
 
 def _reduce(library_class: Any, value: Any) -> Any:
-    """Return the result of ``value.__reduce_ex__()`` as ``library_class`` would compute it.
+    """Return the tuple that pickle would store for ``value`` if it were a plain ``library_class``.
 
-    `object.__reduce_ex__` is avoided, because it would call the overrides of the user's subclass.
+    ``value`` may be an instance of the user's subclass, whose pickling methods are bypassed because
+    they may omit state. The library's methods are tried in the same order as pickle tries them.
     """
     registered_reducer = reducer_of(library_class)
     if registered_reducer:
         return registered_reducer(value)
 
-    has_reduce = _overrides(library_class, "__reduce__")
-    # A library's ``__reduce_ex__`` often just calls ``__reduce__``, which a subclass may override.
-    may_call_override = has_reduce and type(value) is not library_class
-    if _overrides(library_class, "__reduce_ex__") and not may_call_override:
-        return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
-    if has_reduce:
+    defines_reduce = _overrides(library_class, "__reduce__")
+    if defines_reduce and type(value) is not library_class:
+        # Skip ``__reduce_ex__``, which often calls ``self.__reduce__()``: the subclass's version.
         return library_class.__reduce__(value)
 
+    if _overrides(library_class, "__reduce_ex__"):
+        return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
+    if defines_reduce:
+        return library_class.__reduce__(value)
+
+    # Otherwise, do what `object.__reduce_ex__` does.
     if _overrides(library_class, "__getstate__"):
         state = library_class.__getstate__(value)
     else:
@@ -460,10 +476,10 @@ def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     if is_machinery:
         return False
 
-    # Arrays and data frames get here only if they have an unexpected attribute, which may be
-    # a private one.
-    is_table = bool(library_name(owner))
-    return is_table or not name.startswith("_")
+    # Private attributes are usually internal state. But an array or data frame is hashed through
+    # its pickle only because it has an unexpected attribute, and that may be a private one.
+    is_array_or_frame = bool(library_name(owner))
+    return is_array_or_frame or not name.startswith("_")
 
 
 # How to read each built-in type. These call the base's methods, as an override could hide state.

@@ -31,12 +31,12 @@ def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
         hint: The type hint. Anything that is not recognized, such as a class, is returned as it is.
         enclosing_ids: The ids of the aliases that are being expanded, to stop at a recursive alias.
     """
-    if id(hint) in enclosing_ids:
+    if id(hint) in enclosing_ids:  # an alias that refers to itself
         return ("again", enclosing_ids.index(id(hint)))
 
     hint_type_name = type(hint).__name__  # only this tells ``Tuple`` from ``Tuple[()]``
     origin = get_origin(hint)
-    if origin is not None and origin is not hint:
+    if origin is not None and origin is not hint:  # a hint with arguments, such as ``list[int]``
         is_unpacked = getattr(hint, "__unpacked__", False)  # as in ``*tuple[int]``
         parts = type_structure([origin, *get_args(hint)], enclosing_ids)
         return ("unpacked" if is_unpacked else "generic", hint_type_name, parts)
