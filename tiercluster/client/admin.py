@@ -298,18 +298,22 @@ def _member_at(tier_map: TierMap, address: str) -> Member | None:
 
 
 def _nodes_to_ask(fetched: _FetchedMap) -> list[str]:
-    """Return the nodes to send a proposal to, starting with the one that just sent us the map."""
-    fallback_nodes = [
+    """Return the nodes to try for a proposal, in order.
+
+    The node that has just sent us the tier map comes first, because we know that it is reachable.
+    """
+    first_choice = fetched.sender
+    other_nodes = [
         member.id
         for member in fetched.tier_map.members
-        if member.state is NodeState.UP and member.id != fetched.sender
+        if member.state is NodeState.UP and member.id != first_choice
     ]
-    if not fallback_nodes:
-        # Ask the only node twice. If the proposal removes that node, the new map may arrive before
-        # the reply, and make the first request fail.
-        fallback_nodes = [fetched.sender]
+    if other_nodes:
+        return [first_choice, *other_nodes][:MAX_MEMBERS_TRIED]
 
-    return [fetched.sender, *fallback_nodes][:MAX_MEMBERS_TRIED]
+    # With no other node to fall back on, allow one retry. A request can fail although the node
+    # is healthy: if the proposal removes the node, we may see the new map before we get the reply.
+    return [first_choice, first_choice]
 
 
 def _check_decision(reply: Result) -> Decided:

@@ -460,14 +460,16 @@ class AsyncClient(BaseClient[AsyncConnection]):
         self, cluster: ClusterCalls, callback: Callable[[Event], object], since: int
     ) -> None:
         """Pass each cluster event after map version ``since`` to ``callback``, until cancelled."""
-        caught_up_with: int | None = None  # the map version for which no events are outstanding
+        # Every event changes the tier map. Once we have all the events up to some version of the
+        # map, there is no need to ask for more until the version changes.
+        caught_up_version: int | None = None
         while True:
             try:
                 map_version = self._known_map_version()
-                if map_version != caught_up_with:
+                if map_version != caught_up_version:
                     events = await run_async(cluster.events(since), self._execute_unguarded)
-                    # The node that answered may be lagging, so ask again until nothing new comes.
-                    caught_up_with = None if events else map_version
+                    # A node may lag behind, so we count as caught up only after an empty reply.
+                    caught_up_version = None if events else map_version
                     for event in events:
                         since = max(since, event.version)
                         await _call_event_callback(callback, event)

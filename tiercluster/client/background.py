@@ -283,8 +283,8 @@ class HitReporter(Hits):
     """The thread that stores the hit counts of cached functions, so that no hit waits for that."""
 
     def __init__(self, store: Store, circuit_breaker: CircuitBreaker, timeout_s: float) -> None:
-        # A local cache keeps the usage records anyway, and a script that only hits must not wait
-        # for a disk sync.
+        # Only a cluster is asked to persist the records of when results were used. A local cache
+        # keeps them on disk anyway, and persisting them would make each script wait for a sync.
         is_cluster = store.directory is None
         super().__init__(persists_uses=is_cluster)
 
@@ -314,7 +314,7 @@ class HitReporter(Hits):
 
         yield from self.report(timeout_s)
 
-        # A finalizer may call this in the reporting thread, which must not wait for itself.
+        # Garbage collection may run this in the reporting thread, which must not wait for itself.
         while self._is_reporting and not self._thread.is_here and monotonic() < deadline:
             yield Pause(POLL_INTERVAL_S)
 

@@ -228,6 +228,7 @@ class EventWatcher:
         return self._thread.ident is not None
 
     def _run(self) -> None:
+        """Follow the cluster's events in the watcher's thread, on a session of its own."""
         try:
             session = self._pool.open()
         except TierclusterError:

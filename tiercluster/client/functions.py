@@ -198,17 +198,20 @@ class _CachedBase(Tracked):
     def __init__(
         self, client: BaseClient[Any], function: Callable[..., Any], caching: Caching
     ) -> None:
+        """Wrap ``function``, so that ``client`` caches its results with the options ``caching``."""
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
         self._bound_args: tuple[Any, ...] = ()
         self._is_refresh = False
 
-        # Give this closure an importable name, so that `__getstate__` can pickle it by reference.
+        # Keep the constructor's arguments for pickling. They are in a closure with an importable
+        # name, so that pickle can store just that name.
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
 
-        # Start with a runner that bypasses the cache, which remains if the setup below hits a bug.
+        # A bug in our setup must not break the user's function. So start with a runner that
+        # bypasses the cache, and replace it only once the setup has succeeded.
         io_client = async_client_of(client) if isinstance(self, AsyncCachedFunction) else client
         uncached_calls = UncachedCalls(function, _DECORATION_FAILED)
         self._runner = Runner(io_client, function, uncached_calls, script_globals={})
@@ -217,7 +220,8 @@ class _CachedBase(Tracked):
             adopt_package(function)
             autoreload.add_rules()
 
-            # Record which script defines the function, unless it came with that from a pickle.
+            # ``home`` identifies the script that defines the function. An unpickled function
+            # already has one, which it keeps.
             caching = replace(caching, home=caching.home or home_of(function))
             calls = calls_of(api_of(client), function, caching, hit_reporter_of(client))
             if module_of(self) == SCRIPT:  # its classes may be pickled before this function
@@ -380,14 +384,13 @@ class _CachedBase(Tracked):
         bound_args, recipe, added_attributes = state
 
         # The recipe is either the constructor's arguments, or a closure that returns them.
-        if callable(recipe):
-            client, function, caching = recipe()
-            _CachedBase.__init__(self, client, function, caching)
+        is_closure = callable(recipe)
+        client, function, caching = recipe() if is_closure else recipe
+        _CachedBase.__init__(self, client, function, caching)
+
+        if is_closure:
             self.__made_of__ = recipe
-            added_attributes = vars(recipe)  # in this form, the closure carries them
-        else:
-            client, function, caching = recipe
-            _CachedBase.__init__(self, client, function, caching)
+            added_attributes = vars(recipe)  # `__getstate__` has put them on the closure
 
         self._bound_args = bound_args
         vars(self).update(added_attributes)

@@ -92,24 +92,24 @@ class Runner:
         Raises:
             NotCached: The function would have to run, but the user allows only cached results.
         """
-        calls = self.calls
-        if isinstance(calls, UncachedCalls):  # for example, a generator function
-            self._check_run_allowed(calls.reason)
+        strategy = self.calls
+        if isinstance(strategy, UncachedCalls):  # for example, a generator is never cached
+            self._raise_if_cached_only(reason=strategy.reason)
             return None
         if is_refresh:
-            self._check_run_allowed("refresh() was called")
+            self._raise_if_cached_only(reason="refresh() was called")
 
-        # The cache's own frames must not push a deep recursion over Python's limit.
+        # Near Python's recursion limit, skip the cache: its extra frames could crash the program.
         try:
             _check_stack_space()
         except RecursionError:
-            with suppress(RecursionError):  # there may not even be room to log a warning
-                self._check_run_allowed("it was called near the recursion limit")
-                calls.caveats.add(NEAR_RECURSION_LIMIT)
-                calls.caveats.log()
+            with suppress(RecursionError):  # the stack may be too full even for these calls
+                self._raise_if_cached_only(reason="it was called near the recursion limit")
+                strategy.caveats.add(NEAR_RECURSION_LIMIT)
+                strategy.caveats.log()
             return None
 
-        cached_call = calls.refresh if is_refresh else calls.call
+        cached_call = strategy.refresh if is_refresh else strategy.call
         return self._run_in_new_scope(self._call_or_bypass_cache(cached_call, args, kwargs))
 
     def advance(self, procedure: Procedure[Any], function_result: Any = None) -> Any:
@@ -144,14 +144,15 @@ class Runner:
             if fits(signature, args, kwargs):
                 raise  # the error has another cause
 
-        self._check_run_allowed("its arguments do not fit its signature")
+        self._raise_if_cached_only(reason="its arguments do not fit its signature")
         result = yield Compute(partial(self._function, *args, **kwargs))
 
         # The call worked after all, so another decorator must be advertising a wrong signature.
         self.calls.caveats.add(_MISLEADING_SIGNATURE)
         return result
 
-    def _check_run_allowed(self, reason: str) -> None:
+    def _raise_if_cached_only(self, reason: str) -> None:
+        """Raise `NotCached` if the user forbids running the function. ``reason`` is why it must."""
         switches.check_run_allowed(self.calls.caveats.function, reason)
 
     def _run_in_new_scope(self, procedure: Procedure[Any]) -> Procedure[Any]:
@@ -163,7 +164,8 @@ class Runner:
         try:
             return (yield from procedure)
         except (FunctionFailed, _Interrupted):
-            # `abandon` threw this substitute in, and its caller raises the real error.
+            # The user's function has failed. `abandon` threw this exception in only to unwind the
+            # procedure, and the function's own exception reaches the user separately.
             return None
         finally:
             try:  # noqa: SIM105 - `suppress` would cost each hit three calls
@@ -186,13 +188,13 @@ _DEEPLY_NESTED_TUPLE = _make_nested_tuple(MIN_FREE_FRAMES)
 
 def _check_stack_space() -> None:
     """Raise RecursionError unless there is room for `MIN_FREE_FRAMES` more nested calls."""
-    # Calls in C count against the recursion limit too, but have no frames that we could count.
-    # `isinstance` recurses in C once per level of the tuple, and so raises if there is no room.
+    # First test the C stack, which has no frames to count. Given nested tuples of classes,
+    # `isinstance` recurses once for each level, and raises RecursionError if there is no room.
     isinstance(None, _DEEPLY_NESTED_TUPLE)
 
-    # For Python frames, check whether there is a frame so far up the stack.
+    # Then test the Python stack. `_getframe(n)` fails unless the stack is more than n frames deep.
     try:
         sys._getframe(sys.getrecursionlimit() - MIN_FREE_FRAMES)
-    except ValueError:  # there is none, so the stack has room
+    except ValueError:  # the stack is shallow enough
         return
     raise RecursionError

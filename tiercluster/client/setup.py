@@ -183,13 +183,16 @@ class BaseClient(StandsFor, Generic[C]):
 
         options = self._options
         settings = (type(self), self._store, options.timeout, options.on_error, options.disk_cache)
-        # Offer the group a copy, so that the group does not keep this client alive.
-        membership = GroupMembership(settings, connection_owner=self.namespaced(""))
+
+        # If no client has these settings yet, our connections become the shared ones. The group
+        # gets them through a copy of this client, so that it does not keep this one alive.
+        copy_of_self = self.namespaced("")
+        membership = GroupMembership(settings, connection_owner=copy_of_self)
 
         owner = membership.connection_owner
         self._use_connections_of(owner, replace(options, store=owner._store), options.namespace)
         self._membership = membership
-        self._owns_connection = True  # closing this client must leave the group
+        self._owns_connection = True  # so that closing this client leaves the group
 
     def _connect(self) -> C:
         raise NotImplementedError

@@ -41,13 +41,18 @@ class GroupMembership:
     """
 
     def __init__(self, settings: object, connection_owner: Any) -> None:
+        """Join the group of clients that have these settings, creating it if there is none.
+
+        ``connection_owner`` is the client whose connections the group will share if it is new.
+        """
         new_group = _Group(settings, connection_owner)
         with fork_lock():
             self._group = _groups.setdefault(settings, new_group)
             self._group.members.add(self)
             evicted_group = _mark_as_recently_used(self._group)
 
-        # Drop this reference outside the lock: its finalizers wait for threads that may need it.
+        # Free the evicted group only now. Its finalizers wait for background threads, which may
+        # need the lock that we were holding.
         del evicted_group
         self.connection_owner = self._group.connection_owner
 

@@ -122,7 +122,8 @@ class AttributeChecker:
             if _is_slot_or_cached_property(member):
                 names.add(name)
 
-        backing_names = [f"_{field}" for field in fields]  # where descriptors keep their values
+        # A field ``x`` that is a property or a descriptor usually keeps its value in ``_x``.
+        backing_names = [f"_{field}" for field in fields]
         for name in [*_names_assigned_by_methods(self._class), *backing_names]:
             # A stored attribute must never replace one of the class's methods.
             if not _is_callable_or_descriptor(self._class_members.get(name)):
@@ -144,6 +145,7 @@ class AttributeChecker:
         unexpected_names = filterfalse(self._expected_names.__contains__, all_names)
         for name in unexpected_names:
             require_type(str, name)
+            # An extra public attribute is harmless, unless it hides a member of the class.
             if name.startswith("_") or name in self._class_members:
                 raise _forbidden_attribute_error(self._class, name)
 
@@ -317,21 +319,24 @@ def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
         ValueError: Too many hashes collide. This may also be raised while iterating over the
             result.
     """
+    # An attacker cannot predict randomized hashes, such as those of strings.
     key_types = set(map(type, keys))
     if key_types <= _RANDOMLY_HASHED_TYPES:
         return keys
 
+    # Few small ints or floats can have the same hash, so a time limit is protection enough.
     are_small_ints = key_types == {int} and min(keys) >= -(2**64) and max(keys) <= 2**64
     if are_small_ints or key_types <= _RARELY_COLLIDING_TYPES:
         return _with_time_limit(keys)
 
+    # For any other keys, look for actual collisions.
     _check_key_types(keys)
-
     started_at = thread_time()
     hashes = list(map(hash, keys))
     hashing_s = thread_time() - started_at
-
     _check_collisions(keys, hashes)
+
+    # The caller will hash the keys again, so extend its time limit by what that may take.
     return _with_time_limit(keys, extra_s=_HASHING_TIME_FACTOR * hashing_s)
 
 

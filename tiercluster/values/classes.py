@@ -154,12 +154,13 @@ def name_of(cls: type) -> str:
     Raises:
         TypeError: The class cannot be found by name, for example because it is local to a function.
     """
+    # A class that a script has sent to this worker process keeps the name that it had there.
     origin = register_if_copied(cls)
     if origin is not None:
-        original_name, _ = origin
+        original_name, _script = origin
         return original_name
 
-    # If a module was reloaded, each further class of the same name has another "+" appended.
+    # After a module is reloaded, the versions of a class are "shop:Order", "shop:Order+" and so on.
     name = f"{module_of(cls)}:{cls.__qualname__}"
     while class_named(name) is not cls and class_named(f"{name}+") is not None:
         name += "+"
@@ -310,12 +311,17 @@ def attributes_of_each(cls: type, items: list[Any]) -> list[dict[str, Any]]:
 
     The results may be the instances' own dicts, so the caller must not change them.
     """
+    # Hot path: `map` keeps the loops over the items in C.
     has_instance_dicts = cls.__dictoffset__ != 0
     states: list[Any] = list(map(vars, items)) if has_instance_dicts else [{}] * len(items)
 
-    # Hot path: `map` keeps the loops over the items in C.
+    # Take the slow path if a dict has to be converted, or has an entry that must be left out.
     are_plain_dicts = set(map(type, states)) == {dict}
-    if not are_plain_dicts or any(map(contains, states, repeat(ALIAS))):
+    if not are_plain_dicts:
+        return [attributes(item) for item in items]
+
+    any_has_type_arguments = any(map(contains, states, repeat(ALIAS)))  # ``ALIAS in state``
+    if any_has_type_arguments:
         return [attributes(item) for item in items]
 
     if not _all_slots(cls):
@@ -342,33 +348,41 @@ def exhaust(calls: Iterator[Any]) -> None:
     deque(calls, maxlen=0)
 
 
-def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
+def check_no_added_attributes(
+    item: Any, is_library_attribute: Callable[[str], bool], advice: str
+) -> None:
     """Raise `WouldBeLost` if the application has set an attribute on a library's object.
 
     Args:
         item: The object.
-        is_own: Returns whether the library itself uses an attribute name.
+        is_library_attribute: Returns whether the library itself uses an attribute name.
         advice: What the user can do instead, for the error message.
     """
     for name, value in list(vars(item).items()):
-        if not is_own(name) and not _is_cached_accessor(item, name, value):
+        if not is_library_attribute(name) and not _is_cached_accessor(item, name, value):
             raise WouldBeLost(f"its attribute {name!r} would be lost; {advice}")
 
 
 def _is_cached_accessor(item: Any, name: str, value: Any) -> bool:
-    """Return whether an attribute is only an accessor that a library caches, like ``series.dt``."""
-    # On the class, the same name gives the class that creates the accessor.
+    """Return whether an attribute is only an accessor object that a library has cached.
+
+    For example, pandas 2 creates ``series.dt`` on first use, and keeps it in the instance's dict.
+    The name alone does not prove that, since the application could also set ``series.dt = 0.1``.
+    """
+    # Looked up on the class, as in ``Series.dt``, an accessor gives the class that creates it.
     accessor_class = getattr(type(item), name, None)
     if not isinstance(accessor_class, type):
         return False
 
-    # The name alone proves nothing, because the application may have written ``series.dt = 0.1``.
     try:
-        bases_without_object = accessor_class.__mro__[:-1]
-        if type(value) in bases_without_object:
+        # Usually the value's type is that class or one of its bases, which is cheap to check.
+        class_and_bases = accessor_class.__mro__[:-1]  # The last one is `object`.
+        if type(value) in class_and_bases:
             return True
-        # Calling an accessor class may return an instance of any other class.
-        return type(value) is type(accessor_class(item))
+
+        # Some accessor classes are factories for other classes, so see what this one creates.
+        fresh_accessor = accessor_class(item)
+        return type(value) is type(fresh_accessor)
     except (AttributeError, TypeError):  # This object does not support the accessor.
         return False
 
@@ -408,6 +422,7 @@ def each_with_attributes(cls: type, states: list[dict[str, Any]]) -> list[Any]:
 
     # Whatever is left belongs in ``__dict__``.
     if any(states):
+        # For each pair, this does ``instance.__dict__ = state``.
         exhaust(map(object.__setattr__, instances, repeat("__dict__"), states))
     return instances
 

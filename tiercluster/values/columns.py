@@ -75,7 +75,7 @@ def _split_tuples(rows: Sequence[Any]) -> list[list[Any]] | None:
         require_memory(columns_bytes)
         return [list(map(itemgetter(index), rows)) for index in range(width)]
 
-    require_memory(2 * columns_bytes)
+    require_memory(2 * columns_bytes)  # for the flat list of cells, and for the columns
     cells = list(chain.from_iterable(rows))
     return [cells[index::width] for index in range(width)]
 
@@ -96,7 +96,7 @@ def _split_dicts(rows: list[Any]) -> list[Any] | None:
     """
     keys = list(rows[0])
     width = len(keys)
-    require_memory(2 * POINTER_BYTES * width * len(rows))
+    require_memory(2 * POINTER_BYTES * width * len(rows))  # for the cells, and for the columns
     if not keys or not _all_have_keys(rows, keys):
         return None
 

@@ -57,7 +57,7 @@ def remembered(
         memory: Returns the buffers that the hash depends on, in whatever form is cheapest to read.
             They must begin with the value's type, and say how the remaining bytes are laid out.
         compute: Computes the hash, which must not depend on the layout of the value in memory.
-        size_bytes: The approximate size of the value, if it may be too small to be remembered.
+        size_bytes: The approximate size of the value. A small value is always hashed afresh.
     """
     if size_bytes < MIN_REMEMBERED_BYTES:
         return compute()
@@ -66,7 +66,7 @@ def remembered(
     result = _digests.get(cache_key)
     if result is None:
         result = compute()
-        # If another thread has changed the bytes meanwhile, the hash does not match the checksum.
+        # Do not remember the hash if another thread changed the bytes while we were hashing them.
         if checksum(memory()) != cache_key:
             return result
 

@@ -59,6 +59,7 @@ class PickleFile(io.BytesIO):
         has_file_grown = self._unchecked_bytes >= MIN_CHECKED_BYTES
         has_memo_grown = pickler_bytes > self._pickler_bytes
         if has_file_grown or has_memo_grown:
+            # Also leave room for copying the pickler's memo (its table of objects) to a dict.
             require_memory(self._unchecked_bytes + MEMO_COPY_FACTOR * pickler_bytes)
             self._pickler_bytes = pickler_bytes
             self._unchecked_bytes = 0

@@ -130,16 +130,20 @@ def scope_of(prefix: bytes) -> bytes | None:
     Internal keys, such as locks and catalog records, belong to the namespace that they serve.
     """
     name = namespace_of(prefix)
-    key_start = 1 + prefix[0]
 
-    # In these two namespaces, each key begins with the user's namespace in hexadecimal. Their locks
-    # and tags belong to no user, so the raw namespace is tested instead of ``name``.
-    if prefix[1:key_start] in (CATALOG, UPLOADS):
+    # An encoded key consists of the namespace's length in one byte, the namespace, and the key.
+    key_start = 1 + prefix[0]
+    raw_namespace = prefix[1:key_start]
+
+    # In the catalog and the uploads, each key begins with the user's namespace in hexadecimal.
+    # Testing ``name`` would also match the locks and tags of those two, which belong to no user.
+    if raw_namespace in (CATALOG, UPLOADS):
         match = _SCOPE_PREFIX.match(prefix, key_start)
         if match:
             name = bytes.fromhex(match[1].decode())
 
-    return None if name.startswith(b"\0") else name
+    is_internal_namespace = name.startswith(b"\0")
+    return None if is_internal_namespace else name
 
 
 # Separates keys that are encoded at once. If a key contains it, they are encoded one by one.

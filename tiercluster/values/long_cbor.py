@@ -91,11 +91,13 @@ class Encoder:
 
         Args:
             plain: The data. It must not change until the pieces have been written.
-            check: Called with the whole CBOR, or else with each batch of items as a CBOR array.
+            check: Validates the output, and may raise. It is called with the whole CBOR, or else
+                with each batch of items as a CBOR array.
         """
         if _has_long_string(plain):
             return list(self._encode_in_pieces(plain, check))
 
+        # Most values are short, so first try to encode in one go, into a file of limited size.
         file: Any = _LimitedFile()
         try:
             cbor2.dump(plain, file, encoders=self._encoders)
@@ -145,29 +147,38 @@ class Encoder:
         """Yield the CBOR of a container's items, as one piece for each batch of items.
 
         The size of an item is unknown until it is encoded, so the number of items in a batch adapts
-        as we go, aiming at PIECE_BYTES.
+        as we go, aiming at PIECE_BYTES. ``check`` validates the CBOR of each batch, and may raise.
         """
         start = 0
         batch_size = 1
         while start < len(items):
             end = min(start + batch_size, len(items))
             count = end - start
-            try:
-                array = self._encode_batch(items[start:end])
-            except _TooLong:
-                if count == 1:  # The item is too long even by itself.
-                    yield from self._encode_in_pieces(items[start], check)
-                    start = end
+            cbor_array = self._encode_batch_if_it_fits(items[start:end])
+
+            if cbor_array is None and count > 1:
+                # Try again from the same position, with far fewer items.
                 batch_size = max(count // 4, 1)
                 continue
 
-            # To save memory, keep only a recipe for the bytes. They are encoded again when written.
-            check(array)
-            encode_again = partial(self._encode_slice, items, start, end)
-            yield Deferred.like(_strip_array_header(array, count), make=encode_again)
-
-            batch_size = _next_batch_size(batch_size, encoded_bytes=len(array))
+            if cbor_array is None:
+                # This item is too long even by itself, so it has to be split in turn.
+                yield from self._encode_in_pieces(items[start], check)
+                batch_size = 1
+            else:
+                check(cbor_array)
+                # To save memory, the piece drops these bytes, and encodes them again when written.
+                encode_again = partial(self._encode_slice, items, start, end)
+                yield Deferred.like(_strip_array_header(cbor_array, count), make=encode_again)
+                batch_size = _next_batch_size(batch_size, encoded_bytes=len(cbor_array))
             start = end
+
+    def _encode_batch_if_it_fits(self, batch: Sequence[Any]) -> bytes | None:
+        """Return the items as a CBOR array, or None if that would exceed MAX_BATCH_BYTES."""
+        try:
+            return self._encode_batch(batch)
+        except _TooLong:
+            return None
 
     def _encode_slice(self, items: Sequence[Any], start: int, end: int) -> memoryview:
         array = self._encode_batch(items[start:end])
@@ -213,9 +224,10 @@ class ConsumingReader(io.RawIOBase):
             self._data[0] = _INVALID_FIRST_BYTE
 
         if self._position - self._freed_bytes >= MIN_CHECKED_BYTES:
-            discard_pages(self._data[self._freed_bytes + 1 : self._position])
+            first_to_free = self._freed_bytes + 1  # The +1 spares the invalid first byte.
+            discard_pages(self._data[first_to_free : self._position])
             self._freed_bytes = self._position
-            require_memory(MIN_CHECKED_BYTES)
+            require_memory(MIN_CHECKED_BYTES)  # for the objects that will be decoded next
         return chunk
 
 

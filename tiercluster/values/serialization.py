@@ -831,7 +831,11 @@ def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
 
 
 def envelope_head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
-    """Return the part of an envelope that precedes a value of ``size_bytes``."""
+    """Return the metadata that precedes a value of ``size_bytes`` in its cache entry.
+
+    That is a fixed header and the value's tags. The trace, which lists the inputs that a cached
+    function has read, is not included: it goes after the value.
+    """
     tag_count = len(metadata.tokens)
     tags = b"".join([_TAG_AND_TOKEN.pack(tag_id, token) for tag_id, token in metadata.tokens])
     if not metadata.trace:
@@ -878,20 +882,25 @@ def is_manifest(data: bytes, flags: int) -> bool:
 def head_of(data: bytes, flags: int) -> bytes:
     """Return the leading bytes of an entry, which are enough to check whether it is still valid.
 
-    This *head* consists of the entry's tags and computing time. For a large value, it also includes
-    the manifest, which describes the value's files. Given a head, this returns it unchanged.
+    An entry with metadata (an envelope) has this layout, where the trace lists the inputs that a
+    cached function has read, and both parts in brackets are present only if there is a trace:
+
+        fixed header | tags | [size of the value] | value | [trace]
+
+    The *head* is all that precedes the value. For a large value, the entry holds only a manifest of
+    its files, and the head includes that too. Given a head, this returns it unchanged.
     """
     if flags & ENCODING != ENVELOPE:
         return b""  # The entry has no metadata.
     if len(data) < _FIXED_HEADER.size:
         return data  # The envelope is malformed, which `unseal` will report.
 
+    # One byte holds both the number of tags and a flag for the trace.
     count_byte = data[_TAG_COUNT_OFFSET]
     has_trace = count_byte & _HAS_TRACE
     tag_count = min(count_byte & ~_HAS_TRACE, MAX_TAGS)
     tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
 
-    # If there is a trace, the size of the value comes between the tags and the value.
     value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
     if not is_manifest(data, flags):
         return data[:value_start]
@@ -930,6 +939,11 @@ def is_claim(data: bytes, flags: int) -> bool:
 
 def unseal(sealed: bytes) -> Envelope:
     """Split an envelope into its metadata and the encoded value inside.
+
+    An envelope has this layout, where the trace lists the inputs that a cached function has read,
+    and both parts in brackets are present only if there is a trace:
+
+        fixed header | tags | [size of the value] | value | [trace]
 
     Raises:
         SerializationError: The envelope is truncated or otherwise invalid.

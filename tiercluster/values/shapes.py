@@ -124,6 +124,7 @@ _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
     UUID: cbor2.CBOREncoder.encode_uuid,
 }
 _ENCODER = Encoder(_ENCODERS)
+_DEPTH_LEFT_WHERE_COLUMNS_END = MAX_DEPTH - MAX_COLUMNS_DEPTH
 _TOO_DEEP_MESSAGE = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
 
 
@@ -171,37 +172,42 @@ def dumps(
 def _to_plain_data(value: Any, depth_left: int, sections: list[Section]) -> Any:
     """Convert a value, recursively, to data that cbor2 can encode and decode without loss.
 
-    An object that CBOR cannot represent becomes a tagged list of its type name and components.
-    Arrays are appended to ``sections``, and replaced by a placeholder.
+    Args:
+        value: The value to convert.
+        depth_left: How many more levels of nesting are allowed.
+        sections: Receives the value's arrays, which are stored outside the CBOR.
     """
     cls: type = type(value)
     if cls in PRIMITIVE_TYPES:
         return value
     if depth_left == 0:
         raise ValueError(_TOO_DEEP_MESSAGE)
+    child_depth_left = depth_left - 1
 
     if cls is list:
-        depth = MAX_DEPTH - depth_left
-        if len(value) >= MIN_ROWS and depth < MAX_COLUMNS_DEPTH:
-            return _convert_long_list(value, depth_left - 1, sections)
-        return _convert_items(value, depth_left - 1, sections)
+        # A long list has a more compact form, which is only used near the top of a value.
+        if len(value) >= MIN_ROWS and depth_left > _DEPTH_LEFT_WHERE_COLUMNS_END:
+            return _convert_long_list(value, child_depth_left, sections)
+        return _convert_items(value, child_depth_left, sections)
 
     # Only string keys are safe in a CBOR map: cbor2 hashes them before the reader can check them.
     if cls is dict and _are_str_or_bytes(value):
         if are_primitives(value.values()):
             return value
-        converted_values = _convert_items(value.values(), depth_left - 1, sections)
+        converted_values = _convert_items(value.values(), child_depth_left, sections)
         return dict(zip(value.keys(), converted_values, strict=True))
 
-    if _has_standard_cbor_tag(value):
+    if _has_standard_cbor_tag(value):  # cbor2 encodes it natively.
         return value
 
+    # An array is set aside, and leaves only a placeholder in the CBOR.
     if cls not in _STANDARD_SHAPES and issubclass(cls, Section):
         sections.append(value)
         return cbor2.CBORTag(NAMED, [_SECTION_MARKER])
 
+    # Any other object becomes a tagged list of its type name and its components.
     components = _find_shape(cls).components(value)
-    converted_components = _convert_items(components, depth_left - 1, sections)
+    converted_components = _convert_items(components, child_depth_left, sections)
     return cbor2.CBORTag(NAMED, [_name_to_store(cls), *converted_components])
 
 
@@ -237,7 +243,8 @@ def _convert_items(
     converted: list[Any] = []
     remaining = iter(items)
     while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
-        if converted:
+        is_first_batch = not converted
+        if not is_first_batch:
             require_memory(MIN_CHECKED_BYTES)
         converted += [_to_plain_data(item, depth_left, sections) for item in batch]
     return converted
@@ -257,7 +264,8 @@ def _convert_long_list(items: list[Any], depth_left: int, sections: list[Section
     if columns is None:
         return _convert_items(items, depth_left, sections)
 
-    # The padding records the number of rows, and keeps the stored size in proportion to it.
+    # A reader derives the number of items from the length of the padding. That way, a forged
+    # value of a few bytes cannot make it build a huge list.
     name = _name_to_store(cls)
     padding = bytes(ROW_BYTES * len(items))
     converted_columns = _convert_items(columns, depth_left, sections)
@@ -291,18 +299,25 @@ def _columns_for(cls: type) -> Columns:
     shape = _find_shape(cls)
     if shape.columns is not None:
         return shape.columns
+    return _default_columns(shape)
 
-    # By default, there is a single column, which holds each instance's components as a tuple. That
-    # list of tuples is then split into columns in turn.
-    def split(items: list[Any]) -> list[Any]:
-        rows = [tuple(shape.components(item)) for item in items]
-        return [rows]
 
-    def join(cls: type, rows: Any) -> Iterator[Any]:
-        for row in require_type(list, rows):
-            yield shape.make(cls, *require_type(tuple, row))
+def _default_columns(shape: Shape) -> Columns:
+    """Return the functions that store a list of objects as one column of tuples, and rebuild it.
 
-    return Columns(split, join)
+    Each tuple holds an object's components, so ``[Point(1, 2), Point(3, 4)]`` is stored as the
+    column ``[(1, 2), (3, 4)]``. Like any long list of tuples, that is later transposed.
+    """
+
+    def to_column(items: list[Any]) -> list[Any]:
+        column = [tuple(shape.components(item)) for item in items]
+        return [column]
+
+    def from_column(cls: type, column: Any) -> Iterator[Any]:
+        for components in require_type(list, column):
+            yield shape.make(cls, *require_type(tuple, components))
+
+    return Columns(split=to_column, join=from_column)
 
 
 def _name_to_store(cls: type) -> str:
@@ -321,7 +336,7 @@ def _name_to_store(cls: type) -> str:
     if name_in_library is not None:
         return name_in_library
 
-    # A running cached function has to know which classes the readers of its result will need.
+    # If this is the result of a cached function, record that reading it will require this class.
     scope = current_scope.get()
     if scope is not None:
         scope.stored_classes.add(cls)
@@ -544,12 +559,8 @@ def _is_faithful_copy(original: Any, copy: Any) -> bool:
 
     Attributes that a class has merely cached are fine, because the copy computes them on demand.
     """
-    # A small IP network keeps a method or a function in its attribute ``hosts``. Those of two
-    # objects are never equal, so compare what they consist of.
-    if type(original) is MethodType and type(copy) is MethodType:
-        return (original.__func__, original.__self__) == (copy.__func__, copy.__self__)
-    if type(original) is FunctionType and type(copy) is FunctionType:
-        return original.__code__ is copy.__code__ and list(original()) == list(copy())
+    if type(original) in (MethodType, FunctionType) and type(copy) is type(original):
+        return _are_equivalent_callables(original, copy)
 
     # The attributes of a path are only private caches.
     state = {} if isinstance(original, PurePath) else attributes(original)
@@ -561,6 +572,17 @@ def _is_faithful_copy(original: Any, copy: Any) -> bool:
         if not hasattr(copy, name) or not _is_faithful_copy(value, getattr(copy, name)):
             return False
     return True
+
+
+def _are_equivalent_callables(first: Any, second: Any) -> bool:
+    """Return whether two bound methods, or two functions without arguments, do the same thing.
+
+    A small IP network keeps such a callable in its attribute ``hosts``. With ``==``, the callables
+    of two equal networks would always differ.
+    """
+    if type(first) is MethodType:
+        return (first.__func__, first.__self__) == (second.__func__, second.__self__)
+    return first.__code__ is second.__code__ and list(first()) == list(second())
 
 
 def _text_shape(max_chars: int, to_text: Callable[[Any], str] = _to_exact_text) -> Shape:
@@ -1099,6 +1121,11 @@ class _RecordCodec:
     """
 
     def __init__(self, cls: type, field_names: list[str]) -> None:
+        """Prepare to store the instances of a dataclass or pydantic model that has these fields.
+
+        Raises:
+            TypeError: The class derives from a native type with hidden state, such as `list`.
+        """
         if native_base(cls) is not object:
             raise TypeError(f"{cls.__qualname__} has state besides its fields")
 
@@ -1139,7 +1166,8 @@ class _RecordCodec:
             raise ValueError("the name of an attribute is not a string")
         state = dict(zip(names, values, strict=False))
 
-        # An extra component at the end lists the writer's fields, if its attributes differed.
+        # Check that the class still has the fields that it had when the value was written. Those
+        # are the attribute names, unless an extra component at the end lists them.
         has_field_list = len(components) % 2 == 1
         if has_field_list:
             self._check_field_list(components[-1])

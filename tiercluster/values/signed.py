@@ -140,7 +140,8 @@ def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
     """Sign a pickle, and return the buffers to store. The arrays are not copied."""
     key = secret.keys()[0]
 
-    # The signature covers the arrays indirectly, through the tag in their header.
+    # An HMAC would be slow for large arrays. So they get a faster authentication tag of their own,
+    # which goes into a header, and the signature covers only that header and the pickle.
     if pickled.arrays:
         salt = os.urandom(_SALT_BYTES)
         tag = _compute_arrays_tag(key, salt, pickled.arrays)
@@ -202,44 +203,56 @@ def _find_signing_key(
 # --- Replacing a signature ------------------------------------------------------------------------
 
 
+class Origin(NamedTuple):
+    """What the existing signature of a pickle must match, for the pickle to be signed again.
+
+    Attributes:
+        keys: The trusted signing keys. Any one of them may have made the signature.
+        binding: The cache key and the inputs that the signature must cover.
+    """
+
+    keys: Iterable[bytes]
+    binding: Binding
+
+
 def replace_signature(
-    data: Sliceable, origin: tuple[Iterable[bytes], Binding] | None, key: bytes, binding: Binding
+    data: Sliceable, origin: Origin | None, new_key: bytes, new_binding: Binding
 ) -> bytes:
     """Sign a stored pickle again, and return the bytes that must replace the start of ``data``.
 
     Args:
         data: The signed pickle. It is read in steps, and is not unpickled.
-        origin: The accepted keys and the binding of the existing signature. With None, any pickle
-            is signed without a check.
-        key: The key for the new signature.
-        binding: The binding for the new signature.
+        origin: What the existing signature must match. With None, it is not checked.
+        new_key: The signing key for the new signature.
+        new_binding: The cache key and the inputs that the new signature is to cover.
 
     Raises:
-        SerializationError: ``data`` is truncated, or was not signed as ``origin`` says.
+        SerializationError: ``data`` is truncated, or its signature does not match ``origin``.
     """
-    old_keys: list[bytes] = []
-    old_binding = binding
-    if origin is not None:
-        accepted_keys, old_binding = origin
-        old_keys = list(accepted_keys)
+    trusted_keys = [] if origin is None else list(origin.keys)
 
     # Each byte is read only once, both to check it and to sign it. Otherwise another process could
     # let us check one pickle, and then sign a different one.
     try:
         stored = _StoredPickle(data)
-        new_arrays_header, valid_keys = stored.authenticate_arrays(key, old_keys)
+        new_arrays_header, matching_keys = stored.authenticate_arrays(new_key, trusted_keys)
     except ValueError:  # The data is truncated.
         raise SerializationError(_BAD_SIGNATURE_MESSAGE) from None
 
-    new_mac = _start_signature(key, binding, new_arrays_header)
-    old_macs = [_start_signature(old, old_binding, stored.arrays_header) for old in valid_keys]
-    stored.feed_pickle_to([new_mac, *old_macs])
+    new_mac = _start_signature(new_key, new_binding, new_arrays_header)
+    if origin is None:
+        stored.feed_pickle_to([new_mac])
+    else:
+        # We do not know which key made the old signature, so recompute it with each candidate.
+        old_macs = [
+            _start_signature(key, origin.binding, stored.arrays_header) for key in matching_keys
+        ]
+        stored.feed_pickle_to([new_mac, *old_macs])
+        if not any(hmac.compare_digest(stored.signature, mac.digest()) for mac in old_macs):
+            raise SerializationError(_BAD_SIGNATURE_MESSAGE)
 
-    is_authentic = any(hmac.compare_digest(stored.signature, mac.digest()) for mac in old_macs)
-    if origin is not None and not is_authentic:
-        raise SerializationError(_BAD_SIGNATURE_MESSAGE)
-
-    return b"".join(sections.join([[new_mac.digest()], [new_arrays_header]]))
+    header_buffers = sections.join([[new_mac.digest()], [new_arrays_header]])
+    return b"".join(header_buffers)
 
 
 class _StoredPickle:

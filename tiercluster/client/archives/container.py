@@ -25,7 +25,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO, Annotated, Final, NamedTuple
+from typing import IO, Annotated, Any, Final, NamedTuple
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
@@ -235,8 +235,9 @@ def _create_remote_archive(url: str, progress: Progress) -> Iterator[Writer]:
 def _create_local_archive(path: str | os.PathLike[str]) -> Iterator[Writer]:
     """Write an archive to a temporary file, and rename it to ``path`` once it is complete."""
     target = Path(os.path.realpath(os.path.expanduser(path)))
-    temporary = target.with_name(temporary_name())
-    try:
+
+    with _temporary_path_beside(target, display_path=path) as temporary:
+        # Fail before the export starts if it would overwrite an unrelated file.
         if target.exists():
             _check_is_replaceable(path, target)
 
@@ -246,18 +247,32 @@ def _create_local_archive(path: str | os.PathLike[str]) -> Iterator[Writer]:
                 yield writer
             sync_file(file.fileno())
 
-        if not writer.has_entries and target.exists():
+        # Only now do we know whether there was anything to export.
+        is_export_empty = not writer.has_entries
+        if is_export_empty and target.exists():
             with _LimitedFile(io.FileIO(target)) as existing_file:
                 _refuse_to_replace_values_with_nothing(path, existing_file)
 
         os.replace(temporary, target)
         sync_directory(target.parent)
+
+
+@contextmanager
+def _temporary_path_beside(target: Path, display_path: str | os.PathLike[str]) -> Iterator[Path]:
+    """Yield an unused path in the directory of ``target``, and delete that file afterwards.
+
+    Raises:
+        ArchiveError: The block has raised an OSError. The message names ``display_path``.
+    """
+    temporary = target.with_name(temporary_name())
+    try:
+        yield temporary
     except TierclusterError:  # some of these are also OSErrors, but must not be reworded
         raise
     except OSError as error:
-        raise ArchiveError(f"cannot write {path}: {error.strerror or error}") from error
+        raise ArchiveError(f"cannot write {display_path}: {error.strerror or error}") from error
     finally:
-        with suppress(OSError):  # after a successful rename, it no longer exists
+        with suppress(OSError):  # the block may have renamed the file, or never created it
             temporary.unlink()
 
 
@@ -491,7 +506,10 @@ class Archive:
         with self._translating_errors("is damaged, cut off, or no archive of tiercluster"):
             self._zip_file = zipfile.ZipFile(file)
             self._verify_zip_directory()
-            self._batch_count = self._read_batch_count()
+            description = self._read_description()
+            self._check_versions(description)
+
+            self._batch_count: int = description["batches"]
             for number in range(self._batch_count):
                 self._verify_batch(number)
 
@@ -536,30 +554,35 @@ class Archive:
     def _verify_zip_directory(self) -> None:
         """Reject ZIP files that could expand to any size (ZIP bombs), or that are cut off."""
         members = self._zip_file.infolist()
-        _require(all(info.compress_type == zipfile.ZIP_STORED for info in members), "compression")
-        _require(all(info.compress_size == info.file_size for info in members), "wrong sizes")
+        if any(info.compress_type != zipfile.ZIP_STORED for info in members):
+            raise ValueError("compression")
+        if any(info.compress_size != info.file_size for info in members):
+            raise ValueError("wrong sizes")
 
         # Members can only add up to more than the whole file if they overlap.
-        total_bytes = sum(info.file_size for info in members)
-        _require(total_bytes <= self.size_bytes, "wrong sizes")
+        if sum(info.file_size for info in members) > self.size_bytes:
+            raise ValueError("wrong sizes")
 
-        # If the file is cut off after a value that is itself a ZIP file, `zipfile` finds the
-        # directory of that inner file, whose first member is not at the start of ours.
-        _require(members and members[0].header_offset == 0, "its directory is missing")
+        # `zipfile` looks for the directory at the end of the file. If the file is cut off after a
+        # cached value that is itself a ZIP file, it finds the directory of that value instead. We
+        # can tell because the first member is then not at the start of the file.
+        if not members or members[0].header_offset != 0:
+            raise ValueError("its directory is missing")
 
-    def _read_batch_count(self) -> int:
-        """Return the number of batches from the archive's description, if we support its format."""
-        description = json.loads(self._read_member(_DESCRIPTION_FILE))
+    def _read_description(self) -> dict[str, Any]:
+        """Return the archive's JSON description, which has its versions and number of batches."""
+        description: dict[str, Any] = json.loads(self._read_member(_DESCRIPTION_FILE))
         is_well_formed = isinstance(description, dict) and type(description["batches"]) is int
-        _require(is_well_formed, "its description")
+        _require(is_well_formed, problem="its description")
+        return description
 
-        for format_name, supported_version in VERSIONS.items():
-            if description[format_name] != supported_version:
-                raise ArchiveError(
-                    f"{self._path} has a format that this tiercluster cannot read: import it with "
-                    "the release that has exported it, or a later one"
-                )
-        return int(description["batches"])
+    def _check_versions(self, description: dict[str, Any]) -> None:
+        """Raise ArchiveError if the archive, or its values, have a format that we cannot read."""
+        if any(description[name] != version for name, version in VERSIONS.items()):
+            raise ArchiveError(
+                f"{self._path} has a format that this tiercluster cannot read: import it with "
+                "the release that has exported it, or a later one"
+            )
 
     def _read_member(self, name: str) -> bytes:
         _require(self._zip_file.getinfo(name).file_size <= MAX_READ_BYTES, f"{name} is too large")

@@ -169,7 +169,8 @@ class _NamespacePlanner:
         """List what to export from the namespace, without reading any values yet."""
         functions = yield from Listing(self._api).functions(self._collect_from_function)
 
-        # A result is still usable after its record has been evicted, so also scan for its key.
+        # The catalog misses results whose records were evicted, so scan the keys too. Such
+        # results are exported with an empty record.
         for prefix in self._prefixes_to_scan(functions):
             keys = yield from scans.all_keys(self._api, prefix)
             for key in keys:
@@ -192,7 +193,7 @@ class _NamespacePlanner:
         record_keys_by_version = yield from function.identify(catalog_keys)
         self._note_names_by_function[function] += entry_keys.note_names(catalog_keys)
 
-        # Even if the function is not selected, one of the selected keys may be a result of it.
+        # If the user has selected individual keys, any function's records may describe them.
         selection = self._selection
         wants_all_results = selection.is_everything or selection.names_function(function)
         if not wants_all_results and not selection.keys:

@@ -45,6 +45,7 @@ from tiercluster.values import signed
 from tiercluster.values.keys import Space, decode_text, encode_namespace
 from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.result_keys import parse_default_key, variant_keys
+from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -300,7 +301,8 @@ class Importer:
     def _filter_and_store(self, api: Api, batch: Batch, items: Sequence[_ImportItem]) -> None:
         """Rule out the items that must not be imported, and store the others.
 
-        A step that rules an item out sets its outcome, so that the later steps pass it over.
+        Each step sets the ``outcome`` of the items that it rules out, and the next step receives
+        only those that are still undecided.
         """
         source_namespace = Space(batch.namespace)
         self._assign_result_keys(api, _undecided(items), source_namespace)
@@ -332,9 +334,8 @@ class Importer:
     ) -> None:
         """Choose the key under which to import each result of a cached function.
 
-        One call has several alternative keys, so that it can keep results that were computed from
-        different inputs, such as two versions of a file. An imported result takes the first free
-        key of its call, unless the cache already has a result for the same inputs.
+        A call such as ``load("a.csv")`` has a few alternative keys, so that the cache can keep one
+        result for each version of the file. An imported result takes the first free one.
         """
         results = [item for item in items if parse_default_key(item.entry.key)]
         inputs_by_taken_key = self._run(_read_inputs_of_stored_results(api, results))
@@ -342,34 +343,46 @@ class Importer:
         for result in results:
             inputs = _recorded_inputs(result.entry)
             candidate_keys = variant_keys(result.encoded_key)
-            free_keys = [key for key in candidate_keys if key not in inputs_by_taken_key]
 
-            if any(inputs_by_taken_key.get(key) == inputs for key in candidate_keys):
+            is_cached = any(inputs_by_taken_key.get(key) == inputs for key in candidate_keys)
+            if is_cached:
                 result.outcome = Outcome.PRESENT
-            elif not free_keys:
+                continue
+
+            free_keys = [key for key in candidate_keys if key not in inputs_by_taken_key]
+            if not free_keys:
                 self._refuse(result, Outcome.NO_ROOM, NO_VARIANT)
-            else:
-                result.encoded_key = free_keys[0]
-                # Check this now, so that a refused result leaves its key free for the next one.
-                self._refuse_or_sign_pickle(result, source_namespace)
-                if result.outcome is None:
-                    inputs_by_taken_key[result.encoded_key] = inputs
+                continue
+            result.encoded_key = free_keys[0]
+
+            # An untrusted pickle will not be stored, so it must not use up a key.
+            self._refuse_or_sign_pickle(result, source_namespace)
+            was_refused = result.outcome is not None
+            if not was_refused:
+                inputs_by_taken_key[result.encoded_key] = inputs
 
     # --- pickles ----------------------------------------------------------------------------------
 
     def _refuse_or_sign_pickle(self, item: _ImportItem, source_namespace: Space) -> None:
-        """Refuse an untrusted pickle, and sign a trusted one for this cache."""
-        encoding = item.entry.encoding
-        secret = self._api.options.secret
+        """Decide whether a pickle may be imported, since loading it could run arbitrary code.
 
-        if encoding in _UNSIGNED_PICKLES:
-            if not self._trust_pickles:
-                self._refuse(item, Outcome.UNTRUSTED, UNSIGNED)
-        elif encoding == SIGNED:
-            if secret is None:
-                self._refuse(item, Outcome.UNTRUSTED, NO_SECRET)
-            elif item.new_signature is None:  # it may have been signed when its key was chosen
-                self._sign_again(item, secret, source_namespace)
+        An unsigned pickle is refused unless the user trusts all pickles. A signed one needs a new
+        signature from this client. Values that are not pickles are left alone.
+        """
+        encoding = item.entry.encoding
+        if encoding in _UNSIGNED_PICKLES and not self._trust_pickles:
+            self._refuse(item, Outcome.UNTRUSTED, UNSIGNED)
+            return
+
+        needs_new_signature = encoding == SIGNED and item.new_signature is None
+        if not needs_new_signature:
+            return
+
+        secret = self._api.options.secret
+        if secret is None:
+            self._refuse(item, Outcome.UNTRUSTED, NO_SECRET)
+        else:
+            self._sign_again(item, secret, source_namespace)
 
     def _sign_again(
         self, item: _ImportItem, secret: signed.Secret, source_namespace: Space
@@ -387,21 +400,22 @@ class Importer:
 
         entry = item.entry
         if self._trust_pickles:
-            old_signer = None  # the old signature is not checked
+            expected_origin = None  # the old signature is not checked
         else:
             trusted_keys = {*client_keys, *self._other_trusted_keys}
             old_binding = signed.Binding(source_namespace.encode_key(entry.key), entry.trace)
-            old_signer = (trusted_keys, old_binding)
+            expected_origin = signed.Origin(trusted_keys, old_binding)
 
         # The trace ends with a signature of its own, which must be replaced too.
         signing_key = client_keys[0]
-        new_trace = signed_trace(signing_key, entry.key, entry.trace[:-SIGNATURE_BYTES])
+        unsigned_trace = entry.trace[:-SIGNATURE_BYTES]
+        new_trace = signed_trace(signing_key, entry.key, unsigned_trace)
         new_binding = signed.Binding(item.encoded_key, new_trace)
 
         try:
             value = self._archive.value_of(entry)
             item.new_signature = signed.replace_signature(
-                value, old_signer, signing_key, new_binding
+                value, expected_origin, signing_key, new_binding
             )
             item.entry = replace(entry, trace=new_trace)
         except SerializationError:
@@ -475,21 +489,24 @@ class Importer:
     def _get_or_create_tag_tokens(
         self, api: Api, items: Sequence[_ImportItem]
     ) -> Procedure[dict[bytes, tuple[bytes, bytes]]]:
-        """Return this cache's validity token for each tag of the items, creating missing tokens.
+        """Return the token of each of the items' tags, or an empty dict if the cache is too full.
 
-        The result is empty if the cache has no room for the tokens.
+        A token is a small cache entry that stands for a tag. Tagged values are valid only as long
+        as it exists, so a missing token is created.
         """
         tag_ids = tuple({tag for item in items for tag in item.entry.tags})
-        must_persist = any(self._should_persist(item.entry.retention) for item in items)
+        must_survive_crash = any(self._should_persist(item.entry.retention) for item in items)
 
-        metadata = yield from api.tags.add_tokens_by_id(tag_ids, Metadata(), must_persist)
-        if metadata is None:
+        lookup = yield from api.tags.add_tokens_by_id(
+            tag_ids, given=Metadata(), persist=must_survive_crash
+        )
+        if lookup is None:
             return {}
 
-        # A value would not survive a crash if the tokens of its tags were lost.
-        if must_persist and not metadata.has_persistent_tokens:
-            yield from api.tags.persist(metadata.tokens)
-        return dict(zip(tag_ids, metadata.tokens, strict=True))
+        # ``persist`` only applies to new tokens. Those that already existed may still need it.
+        if must_survive_crash and not lookup.has_persistent_tokens:
+            yield from api.tags.persist(lookup.tokens)
+        return dict(zip(tag_ids, lookup.tokens, strict=True))
 
     def _store_values(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Store the items' values: large ones one at a time, and small ones in bulk."""
@@ -507,8 +524,8 @@ class Importer:
         for write in _group_into_writes(small_values):
             yield from self._store_in_bulk(write)
 
-        # An item is still undecided if the invalidated entry that it was meant to replace has
-        # changed or disappeared in the meantime.
+        # A bulk write replaces an invalidated entry by compare-and-set. If someone else changed
+        # that entry first, the item has no outcome yet, so try it again on its own.
         for item, data in small_values:
             if item.outcome is None:
                 yield from self._store_single(api, item, data)
@@ -539,7 +556,7 @@ class Importer:
                 raise
             self._refuse(item, Outcome.NO_ROOM, str(error))
 
-        # Small values count towards the progress as part of their batch.
+        # Update the progress for a large value only. Small ones are counted with their batch.
         value = self._archive.value_of(item.entry)
         if isinstance(value, LargeValue):
             self._finished_bytes += len(value)
@@ -561,9 +578,9 @@ class Importer:
         yield write
 
         for item, new_version in zip(items, write.versions, strict=True):
-            if new_version == UNSTORED:
+            if new_version == UNSTORED:  # the cache is full
                 self._refuse(item, Outcome.NO_ROOM, NO_ROOM)
-            elif new_version:
+            elif new_version:  # 0 means that the condition of the write was not met
                 item.outcome = Outcome.IMPORTED
             elif bulk.mode is Mode.ADD:  # someone else has stored a value since we checked
                 item.outcome = Outcome.PRESENT
@@ -619,26 +636,40 @@ def _read_inputs_of_stored_results(
 def _has_untrusted_signature(
     api: Api, encoded_key: bytes, stored: variants.StoredVariant
 ) -> Procedure[bool]:
-    """Return whether a stored result is a pickle whose signature this client cannot verify."""
+    """Return whether a stored result is a signed pickle that fails this client's verification."""
     secret = api.options.secret
     if secret is None:
-        return False
+        return False  # without a secret, there is nothing to verify a signature against
 
-    entry = stored.entry
-    binding = signed.Binding(encoded_key, entry.metadata.trace)  # what the signature also covers
+    # The signature also covers the result's key, and the inputs that it was computed from.
+    binding = signed.Binding(encoded_key, stored.entry.metadata.trace)
     try:
-        if entry.flags == SIGNED:
-            signed.verify(entry.data, secret, binding)
-        elif entry.flags == MANIFEST:
-            # A large pickle has to be downloaded, because its signature covers all of its bytes.
-            manifest = read_manifest(entry.data)
-            if manifest.flags == SIGNED:
-                download = api.store.download(stored.read, encoded_key, manifest)
-                data = yield from download.whole(is_writable=True)
-                signed.verify(data, secret, binding)
-    except (SerializationError, PartGone, MemoryError):
+        signed_pickle = yield from _fetch_signed_pickle(api, encoded_key, stored)
+        if signed_pickle is not None:
+            signed.verify(signed_pickle, secret, binding)
+    except SerializationError:  # the signature is wrong, or the value is corrupt
+        return True
+    except (PartGone, MemoryError):  # we cannot download the pickle, so we cannot vouch for it
         return True
     return False
+
+
+def _fetch_signed_pickle(
+    api: Api, encoded_key: bytes, stored: variants.StoredVariant
+) -> Procedure[Buffer | None]:
+    """Return the bytes of a stored result if it is a signed pickle, and otherwise None."""
+    entry = stored.entry
+    if entry.flags == SIGNED:
+        return entry.data
+    if entry.flags != MANIFEST:
+        return None
+
+    # For a large value, the entry holds only a manifest that lists its separately stored parts.
+    manifest = read_manifest(entry.data)
+    if manifest.flags != SIGNED:
+        return None
+    download = api.store.download(stored.read, encoded_key, manifest)
+    return (yield from download.whole(is_writable=True))
 
 
 def _skip_existing_keys(api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
@@ -651,20 +682,22 @@ def _skip_existing_keys(api: Api, items: Sequence[_ImportItem]) -> Procedure[Non
         return
 
     keys = [item.encoded_key for item in items]
-    peek, is_complete = yield from catalog.peek_results(api, keys)
+    existing, has_all_parts = yield from catalog.peek_results(api, keys)
 
-    # Only a value that has a header can have tags, which may have been invalidated.
-    headers = {
-        index: header for index, header in enumerate(peek.heads) if header and is_complete[index]
+    # A value's tags are in its header. A value without a header cannot have been invalidated.
+    headers_by_index = {
+        index: header
+        for index, header in enumerate(existing.heads)
+        if header and has_all_parts[index]
     }
-    with_valid_tags = yield from api.tags.filter_valid(headers, inf)
+    indexes_with_valid_tags = yield from api.tags.filter_valid(headers_by_index, inf)
 
     for index, item in enumerate(items):
-        is_invalidated = index in headers and index not in with_valid_tags
-        if is_complete[index] and not is_invalidated:
+        is_invalidated = index in headers_by_index and index not in indexes_with_valid_tags
+        if has_all_parts[index] and not is_invalidated:
             item.outcome = Outcome.PRESENT
-        item.invalid_version = peek.versions[index]
-        item.replaces_large_value = is_manifest(peek.heads[index], peek.flags[index])
+        item.invalid_version = existing.versions[index]
+        item.replaces_large_value = is_manifest(existing.heads[index], existing.flags[index])
 
 
 def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
@@ -715,6 +748,7 @@ def _group_into_writes(values: Sequence[_SmallValue]) -> list[_BulkWrite]:
 
         record_group = None
         if value.item.record:
+            # The group number goes up by one each time that the records fill a request.
             total_record_bytes += len(value.item.record.value)
             record_group = total_record_bytes // MAX_ATTACHED_BYTES
 

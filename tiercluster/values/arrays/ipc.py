@@ -91,7 +91,7 @@ _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 _UNEXPECTED_MESSAGE = "an Arrow stream has an unexpected message"
 
 
-def validate_stream(stream: Iterable[Buffer]) -> int:
+def validate_and_measure_padding(stream: Iterable[Buffer]) -> int:
     """Validate the headers of an Arrow stream, and return how many bytes of padding it lacks.
 
     A stream may hold at most MAX_CELLS_PER_BYTE cells for each of its bytes, so that a few bytes
@@ -103,24 +103,44 @@ def validate_stream(stream: Iterable[Buffer]) -> int:
         struct.error: A header is malformed.
     """
     reader = _StreamReader(stream)
-    cell_count = 0
-    dictionary_sizes: dict[int, int] = {}
-    dictionary_bytes_read = 0
-    for position, message in enumerate(_read_messages(reader)):
-        cell_count += message.cell_count
-        if message.dictionary_id is not None:
-            dictionary_sizes[message.dictionary_id] = message.body_bytes
-        elif message.kind == _KIND_BATCH:
-            # Arrow validates all the dictionaries again for each batch of rows.
-            dictionary_bytes_read += sum(dictionary_sizes.values())
-        elif position > 0:  # Only the first message may be a schema.
-            raise ValueError(_UNEXPECTED_MESSAGE)
+    totals = _count_reading_work(_read_messages(reader))
 
-    if dictionary_bytes_read > MAX_DICTIONARY_READS * reader.size_bytes:
+    if totals.dictionary_bytes > MAX_DICTIONARY_READS * reader.size_bytes:
         raise ValueError("too many chunks share a large dictionary; call combine_chunks() first")
 
-    required_bytes = cell_count // MAX_CELLS_PER_BYTE
+    required_bytes = totals.cell_count // MAX_CELLS_PER_BYTE
     return max(0, required_bytes - reader.size_bytes)
+
+
+class _ReadingWork(NamedTuple):
+    """How many cells, and how many bytes of dictionaries, Arrow goes through to read a stream."""
+
+    cell_count: int
+    dictionary_bytes: int
+
+
+def _count_reading_work(messages: Iterable[_Message]) -> _ReadingWork:
+    """Add up the work that Arrow has to do to read the messages of a stream.
+
+    Raises:
+        ValueError: A schema appears anywhere but at the start.
+    """
+    cell_count = 0
+    dictionary_bytes = 0
+    sizes_by_dictionary_id: dict[int, int] = {}
+
+    for position, message in enumerate(messages):
+        if message.kind == _KIND_SCHEMA and position > 0:
+            raise ValueError(_UNEXPECTED_MESSAGE)
+
+        cell_count += message.cell_count
+        if message.dictionary_id is not None:
+            sizes_by_dictionary_id[message.dictionary_id] = message.body_bytes
+        elif message.kind == _KIND_BATCH:
+            # Arrow validates all the dictionaries again for each batch of rows.
+            dictionary_bytes += sum(sizes_by_dictionary_id.values())
+
+    return _ReadingWork(cell_count, dictionary_bytes)
 
 
 # --- Messages -------------------------------------------------------------------------------------
@@ -266,7 +286,8 @@ def _check_field(field: _FlatTable) -> None:
         )
 
     if type_code == _TYPE_TIMESTAMP:
-        # Only read the time zone's name: that raises if too many fields share one long name.
+        # We do not need the time zone's name, but reading it counts against the header's read
+        # budget. That rejects a small header in which many fields point to one long name.
         field.read_table(_FIELD_TYPE).read_bytes(_TIMESTAMP_TIMEZONE)
     elif type_code == _TYPE_DECIMAL:
         _check_decimal_scale(name, field.read_table(_FIELD_TYPE))
@@ -358,7 +379,11 @@ class _FlatBuffer:
         return _FlatTable(self, self._follow_pointer(pointer_position))
 
     def read_vector(self, pointer_position: int, item_bytes: int) -> _Vector:
-        """Return the vector that a pointer leads to, and deduct its size from the read budget."""
+        """Return the FlatBuffers vector that a pointer leads to.
+
+        Each read is deducted from a budget, so that a malicious header cannot make us read the same
+        bytes over and over through many pointers.
+        """
         position = self._follow_pointer(pointer_position)
         item_count = self.read_int(position, _UINT32)
         size_bytes = item_count * item_bytes

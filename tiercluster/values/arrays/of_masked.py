@@ -36,8 +36,9 @@ def _masked_array_key(array: Any) -> list[Any]:
 
     fill_value = state.fill_value
     if fill_value is None:
-        # numpy sets the default when it is first used, and that must not change the key.
-        fill_value = asarray(ma.array(state.data).fill_value)
+        # numpy fills in the default lazily, on first use. Use it now, so the key stays the same.
+        default_fill_value = ma.array(state.data).fill_value
+        fill_value = asarray(default_fill_value)
 
     user_attributes = {
         name: value for name, value in vars(array).items() if name not in _NUMPY_ATTRIBUTES

@@ -84,7 +84,7 @@ class NpySection(Section):
     def buffers(self) -> Sequence[Piece]:
         array = self._array
         _check_code_points(array)  # Refuse now what a reader would refuse.
-        header = build_npy_header(array.dtype, array.shape, is_fortran=array.flags.fnc)
+        header = build_npy_header(array.dtype, array.shape, is_fortran=_is_in_fortran_order(array))
         return [header, *element_pieces(array)]
 
 
@@ -133,7 +133,7 @@ def build_npy_header(dtype: Any, shape: tuple[int, ...], *, is_fortran: bool) ->
 
 def _element_bytes(array: Any) -> memoryview:
     """Return the bytes of the array's elements, copying them only if they are not contiguous."""
-    order = "F" if array.flags.fnc else "C"  # ``fnc`` means Fortran-contiguous and not C.
+    order = "F" if _is_in_fortran_order(array) else "C"
     return memoryview(array.ravel(order).view(numpy.uint8))
 
 
@@ -212,7 +212,8 @@ def _parse_npy_header(data: bytes) -> _NpyHeader:
     if match is None:
         raise ValueError("an array has an invalid header")
 
-    # Refuse an unsafe dtype here already, so that its header does not take up space in the cache.
+    # This call only validates the dtype. This function's results are memoized, and raising now
+    # keeps invalid headers out of that memo.
     _parse_dtype(match["descr"])
 
     sizes = match["shape"].replace(",", " ").split()
@@ -250,19 +251,19 @@ def array_key(array: Any) -> list[Any]:
     dtype = array.dtype
     contents: bytes | list[Any]
     if not dtype.hasobject:
-        # Large arrays reuse an earlier hash of the same bytes. So do structured arrays of any size,
-        # because hashing them field by field is slow.
+        # `remembered` caches the hashes of arrays that have at least MIN_REMEMBERED_BYTES. A
+        # structured array is slow to hash at any size, so we always report it as large enough.
         size_bytes = MIN_REMEMBERED_BYTES if dtype.names else array.nbytes
         contents = remembered(
             partial(raw_array_bytes, array), partial(_hash_elements, array), size_bytes
         )
-    elif dtype.names:
+    elif dtype.names:  # a structured array with objects in some of its fields
         contents = [array[field_name] for field_name in dtype.names]
     else:
         contents = array.tolist()
 
     metadata = dtype.metadata or None  # numpy 1 gives a copied datetime64 empty metadata.
-    is_fortran = array.flags.fnc
+    is_fortran = array.flags.fnc  # "fnc" is short for "Fortran order, not C order".
     key = [_dtype_name(dtype), metadata, is_fortran, contents, *array.shape]
     if dtype.names:
         key.extend(_field_metadata(dtype))
@@ -287,12 +288,12 @@ def raw_array_bytes(array: Any) -> Iterator[Buffer]:
 def _hash_elements(array: Any) -> bytes:
     """Hash the elements of an array that holds no Python objects."""
     # Hash structs field by field, because the padding between the fields holds arbitrary bytes.
-    # A dtype of another kind may have fields too, but those are only views of one number.
-    if array.dtype.names and array.dtype.kind == "V":
+    if array.dtype.names and array.dtype.kind == "V":  # "V" excludes numbers with named parts.
         return digest(_hash_elements(array[field_name]) for field_name in array.dtype.names)
 
-    if array.flags.fnc:  # The transpose of an array in Fortran order can be read without a copy.
-        array = array.T
+    is_in_fortran_order = array.flags.fnc
+    if is_in_fortran_order:
+        array = array.T  # The transpose is in C order, so it can be read without a copy.
     return digest(_bytes_in_c_order(array))
 
 
@@ -309,6 +310,7 @@ def _bytes_in_c_order(array: Any) -> Iterator[Buffer]:
 
 def _dtype_name(dtype: Any) -> str:
     """Return a name that distinguishes dtypes as `repr` does, but is faster to compute."""
+    # Fast path: numpy's numeric dtypes are singletons, whose names we have computed in advance.
     numeric_name = _NUMERIC_DTYPE_NAMES_BY_ID.get(id(dtype))
     if numeric_name is not None:
         return str(numeric_name)
@@ -318,6 +320,7 @@ def _dtype_name(dtype: Any) -> str:
         is_simple = dtype.kind in "biufcmMSU" and dtype.isbuiltin != _USER_DEFINED
         return str(dtype.str) if is_simple else repr(dtype)
 
+    # A structured dtype is described by its layout and, recursively, by its fields.
     fields = [
         (name, _dtype_name(field_dtype), *offset_and_title)
         for name, (field_dtype, *offset_and_title) in dtype.fields.items()
@@ -497,10 +500,10 @@ def _read_align_flags(dtype: Any) -> Iterator[bool]:
 def _encode_array(array: Any) -> list[Any]:
     """Return the components of an array, in whichever of three forms suits it."""
     dtype = array.dtype
-    is_fortran = array.flags.fnc
+    is_fortran = _is_in_fortran_order(array)
 
-    # A small array of numbers is quickest to store inline, as its dtype, bytes and shape.
-    numeric_name = _NUMERIC_DTYPE_NAMES_BY_ID.get(id(dtype))
+    # A small array of plain numbers is quickest to store inline, as its dtype, bytes and shape.
+    numeric_name = _plain_numeric_dtype_name(dtype)
     is_small = array.ndim > 0 and 0 < array.nbytes <= MAX_INLINE_BYTES
     if numeric_name is not None and is_small and not is_fortran:
         return [numeric_name, array.tobytes(), *array.shape]
@@ -512,6 +515,16 @@ def _encode_array(array: Any) -> list[Any]:
 
     # Any other array is stored in the .npy format.
     return [NpySection(array), *_optional_align_flags(dtype)]
+
+
+def _is_in_fortran_order(array: Any) -> bool:
+    """Return whether an array is contiguous in Fortran order, and not also in C order."""
+    return bool(array.flags.fnc)
+
+
+def _plain_numeric_dtype_name(dtype: Any) -> str | None:
+    """Return a name such as "<f8" for a built-in numeric dtype without metadata, or else None."""
+    return _NUMERIC_DTYPE_NAMES_BY_ID.get(id(dtype))
 
 
 def _decode_array(cls: type, *components: Any) -> Any:
@@ -561,9 +574,10 @@ def _stack_arrays(arrays: list[Any]) -> list[Any] | None:
         return None
 
     for array in arrays:
-        # Compare dtypes by identity, because their equality ignores metadata. An array in Fortran
-        # order would come back in C order.
-        if array.dtype is not dtype or array.shape != shape or array.flags.fnc:
+        # Compare dtypes by identity, because their equality ignores metadata.
+        if array.dtype is not dtype or array.shape != shape:
+            return None
+        if array.flags.fnc:  # The array is in Fortran order, but would come back in C order.
             return None
     return [_StackedArraysSection(arrays)]
 
@@ -599,7 +613,7 @@ def _decode_scalar(cls: type, descr: Any, data: Any, align_flags: Any = ()) -> A
     if len(require_type(bytes, data)) != dtype.itemsize:
         raise ValueError("a scalar does not have the size of its dtype")
 
-    # Two classes of integers can share a description, as ``longlong`` and ``int64`` do.
+    # ``longlong`` and ``int64`` are both stored as "<i8", so let ``cls`` decide between them.
     if dtype.kind in "iu" and dtype == cls:
         dtype = numpy.dtype(cls)
 

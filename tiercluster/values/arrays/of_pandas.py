@@ -293,8 +293,8 @@ def _frame_key(frame: Any) -> list[Any]:
     """
     primitive_blocks = []
     other_positions = []
-    for block in frame._mgr.blocks:
-        positions = block.mgr_locs.as_array
+    for block in frame._mgr.blocks:  # pandas's internal groups of columns with the same dtype
+        positions = block.mgr_locs.as_array  # where the block's columns are in the frame
         if _is_primitive_dtype(block.dtype):
             primitive_blocks.append(_PrimitiveBlock(positions, numpy.asarray(block.values)))
         else:
@@ -487,8 +487,10 @@ def _decode_index(cls: type, labels: Any, name: Any) -> Any:
     _require_column(labels)
     _check_label_dtype(labels.dtype)
 
-    # Tuples that contain NaN are only equal if it is the same NaN object, which storing has lost.
-    if labels.dtype == object and tuple in set(map(type, labels)):
+    # A label such as ``(1, nan)`` only matches a tuple that holds the very same NaN object.
+    # Decoding has created new NaN objects, so replace them with the usual `numpy.nan`.
+    has_tuple_labels = labels.dtype == object and tuple in set(map(type, labels))
+    if has_tuple_labels:
         labels = numpy.fromiter(map(_unify_nans, labels), dtype=object, count=len(labels))
 
     index = pandas.Index(
@@ -659,8 +661,8 @@ def _decode_multi_index(cls: Any, levels: Any, codes: Any, names: Any, sortorder
     _check_levels(levels)
     _check_codes(codes, levels)
 
-    # Lookups trust ``sortorder``, and find wrong rows if it is untrue. Drop an untrue one instead
-    # of refusing the index, because pandas's own ``sortlevel()`` can leave it untrue.
+    # ``sortorder`` claims that the rows are sorted by that many levels, and lookups rely on it. We
+    # drop a false claim instead of raising, because pandas's own ``sortlevel()`` can produce one.
     if sortorder is not None and not _are_rows_sorted(codes, depth=require_type(int, sortorder)):
         sortorder = None
 
@@ -701,12 +703,13 @@ def _are_rows_sorted(codes: list[Any], depth: int) -> bool:
     if not 0 <= depth <= len(codes):
         return False
 
-    # Compare as tuples do, but for all neighbours at once: a later level only breaks ties.
+    # Compare each row with the next one, as tuples are compared: a later level only breaks ties.
+    # So start with the last level, and let each earlier level overrule the verdict so far.
     is_in_order: Any = True
     for level_codes in reversed(codes[:depth]):
-        is_greater = level_codes[:-1] < level_codes[1:]
+        is_ascending = level_codes[:-1] < level_codes[1:]
         is_tied = level_codes[:-1] == level_codes[1:]
-        is_in_order = is_greater | (is_tied & is_in_order)
+        is_in_order = is_ascending | (is_tied & is_in_order)
     return bool(numpy.all(is_in_order))
 
 
@@ -737,7 +740,7 @@ def _check_freq_is_restorable(index: Any, utc_values: Any, zone: tzinfo | None) 
     except ValueError:
         restored_freq = None
 
-    # ``==`` does not compare the holidays of frequencies.
+    # ``==`` ignores the holidays of a frequency, so compare its business-day calendar as well.
     calendar = calendar_of(index.freq)
     if restored_freq == index.freq and calendar_of(restored_freq) == calendar:
         return
@@ -799,8 +802,12 @@ def _labels_have_freq(labels: Any, freq: Any) -> bool:
         expected_successors = labels[:-1] + freq
         return bool(expected_successors.equals(labels[1:]))
 
-    ticks = labels.asi8 if freq.n > 0 else labels.asi8[::-1]  # A frequency may run backwards.
-    if not (ticks[:-1] < ticks[1:]).all():
+    times_as_ints = labels.asi8
+    if freq.n <= 0:  # The frequency runs backwards, as "-1ME" does.
+        times_as_ints = times_as_ints[::-1]
+
+    is_strictly_increasing = (times_as_ints[:-1] < times_as_ints[1:]).all()
+    if not is_strictly_increasing:
         return False
     return _are_steps_apart(labels[0], labels[-1], step_count=len(labels) - 1, freq=freq)
 
@@ -846,17 +853,25 @@ def _encode_zone(zone: Any) -> Any:
     if not is_from_pytz:
         return zone
 
-    if zone.zone:
-        stored_zone = zone.zone
-        is_restorable = type(_decode_zone(stored_zone)) is type(zone)  # pytz has a class per name.
+    zone_name = zone.zone  # such as "Europe/Paris", or None for a fixed offset
+    if zone_name:
+        stored_zone = zone_name
     else:
         stored_zone = zone.utcoffset(None) // timedelta(minutes=1)
-        restored_zone = _decode_zone(stored_zone)
-        is_restorable = type(restored_zone) is type(zone) and repr(restored_zone) == repr(zone)
 
-    if not is_restorable:
+    if not _is_same_pytz_zone(zone, _decode_zone(stored_zone)):
         raise TypeError(f"pytz cannot look up the zone {zone!r}; convert it with tz_convert()")
     return stored_zone
+
+
+def _is_same_pytz_zone(original: Any, restored: Any) -> bool:
+    """Return whether two pytz objects stand for the same time zone, which ``==`` cannot tell."""
+    if type(restored) is not type(original):
+        return False
+
+    # Each named zone has a class of its own, whereas all fixed offsets share one class.
+    has_name = bool(original.zone)
+    return has_name or repr(restored) == repr(original)
 
 
 def _decode_zone(stored_zone: Any) -> Any:
@@ -872,18 +887,19 @@ def _decode_zone(stored_zone: Any) -> Any:
 
 def _encode_timestamp(timestamp: Any) -> list[Any]:
     """Return a timestamp as its value in UTC, its time zone and its ``fold``."""
-    utc_value = timestamp.asm8
+    utc_datetime64 = timestamp.asm8
     stored_zone = _encode_zone(timestamp.tz)
 
-    # A local time that summer time skips would come back from UTC as a different local time.
-    may_have_summer_time = timestamp.tz is not None and type(timestamp.tz) is not timezone
-    if may_have_summer_time:
-        restored = _decode_timestamp(type(timestamp), utc_value, stored_zone, timestamp.fold)
+    # When the clocks jump from 02:00 to 03:00, the local time 02:30 does not exist, and would be
+    # read back as another time. Detect that with a trial decoding.
+    has_fixed_offset = timestamp.tz is None or type(timestamp.tz) is timezone
+    if not has_fixed_offset:
+        restored = _decode_timestamp(type(timestamp), utc_datetime64, stored_zone, timestamp.fold)
         if restored.isoformat() != timestamp.isoformat():
             raise TypeError(
                 f"{timestamp} does not exist in {timestamp.tz}; make it with tz_localize()"
             )
-    return [utc_value, stored_zone, timestamp.fold]
+    return [utc_datetime64, stored_zone, timestamp.fold]
 
 
 def _decode_timestamp(cls: Any, utc_value: Any, stored_zone: Any, fold: Any) -> Any:

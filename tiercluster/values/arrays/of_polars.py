@@ -317,11 +317,13 @@ def _repeats_long_categories(array: Any) -> bool:
     """
     category_lengths = compute.binary_length(array.dictionary)
     longest = compute.max(category_lengths).as_py()
+    # With short categories, even one for each cell stays within the limit below.
     if longest is None or longest <= MAX_CATEGORY_READS:
         return False
 
     cell_lengths = category_lengths.take(array.indices)
     hashed_bytes = compute.sum(cell_lengths, min_count=0).as_py()
+    # The stored array takes at least one byte for each cell, plus the text of each category once.
     stored_size = len(array) + compute.sum(category_lengths).as_py()
     return bool(hashed_bytes > MAX_CATEGORY_READS * stored_size)
 

@@ -20,7 +20,7 @@ from tiercluster.values.digests import digest, remembered
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
-from .ipc import validate_stream
+from .ipc import validate_and_measure_padding
 
 try:
     import numpy
@@ -54,7 +54,7 @@ class StreamSection(Section):
     def buffers(self) -> Sequence[Buffer]:
         _validate_table(self._table)  # Refuse now what a reader would refuse.
         stream = _write_table(self._table)
-        padding_bytes = validate_stream(stream)
+        padding_bytes = validate_and_measure_padding(stream)
         return [*stream, bytes(padding_bytes)]
 
 
@@ -67,7 +67,7 @@ def read_stream(section: Any) -> Any:
     Raises:
         ValueError: The stream is malformed, or unsafe to use.
     """
-    missing_padding_bytes = validate_stream([require_type(memoryview, section)])
+    missing_padding_bytes = validate_and_measure_padding([require_type(memoryview, section)])
     if missing_padding_bytes > 0:
         raise ValueError("an Arrow stream has too many cells for its size")
 
@@ -82,6 +82,7 @@ def read_stream(section: Any) -> Any:
 
     _validate_table(table)  # Otherwise an offset could point anywhere in this process.
 
+    # Validation skips the bytes under null cells, so those are checked and repaired separately.
     sanitized_columns = [_sanitize_column(column) for column in columns]
     if _are_same_objects(sanitized_columns, columns):
         return table
@@ -151,7 +152,11 @@ def _count_nulls_in_bitmap(array: Any) -> int:
 
 
 def _sanitize_column(column: Any) -> Any:
-    """Replace invalid data under a column's nulls; return the same column if there is none."""
+    """Replace any invalid data that is hidden under a column's nulls.
+
+    A null cell still has bytes in the buffers, and Arrow's validation skips them. Return the same
+    column if nothing had to be replaced.
+    """
     arrow_type = column.type
     is_nested = arrow_type.num_fields > 0
     is_text_with_nulls = _is_text(arrow_type) and column.null_count > 0
@@ -181,7 +186,11 @@ def _sanitize_array(array: Any) -> Any:
 
 
 def _sanitize_text(strings: Any) -> Any:
-    """Empty the text under a string array's nulls if any of that text is not valid UTF-8."""
+    """Make sure that the bytes hidden under a string array's nulls are valid UTF-8.
+
+    Arrow's validation skips those bytes. If any are invalid, return a copy that has empty strings
+    under its nulls. Otherwise return the same array.
+    """
     if strings.null_count == 0:
         return strings
 
@@ -281,8 +290,10 @@ def _write_table(table: Any) -> list[Buffer]:
         batches = [_table_to_batch(table)]
     batches = [_rebase_offsets(batch) for batch in batches]
 
-    # Listing these types also refuses dictionaries that the format cannot express.
+    # This raises TypeError for a dictionary of dictionaries, which a stream cannot express.
     dictionary_types = list(_types_inside_dictionaries(table.schema.types))
+
+    # Between batches, Arrow's writer would confuse dictionaries that differ only in 0.0 and -0.0.
     has_float_dictionary = any(types.is_floating(arrow_type) for arrow_type in dictionary_types)
     if has_float_dictionary and len(batches) != 1:
         return _write_batches_with_exact_dictionaries(table.schema, batches)
@@ -314,7 +325,8 @@ def _write_batches_with_exact_dictionaries(schema: Any, batches: Iterable[Any]) 
     buffers = list(schema_buffers)
     for _, similar_batches in groupby(batches, key=hash_dictionaries):
         stream = _write_batches(schema, similar_batches)
-        buffers += stream[len(schema_buffers) : -1]
+        without_schema_and_marker = stream[len(schema_buffers) : -1]
+        buffers += without_schema_and_marker
     buffers.append(end_marker)
     return buffers
 
@@ -322,43 +334,57 @@ def _write_batches_with_exact_dictionaries(schema: Any, batches: Iterable[Any]) 
 def _rebase_offsets(batch: Any) -> Any:
     """Return an equal batch in which the offsets of all strings and lists start at 0.
 
-    Those of a slice from polars start later. The writer of pyarrow 18 would corrupt such a batch:
-    it drops the items before the first offset, but does not adjust the offsets.
+    When polars slices a column, the offsets of the result start above 0. pyarrow 18 corrupts such
+    a column when writing it: it drops the items before the first offset, but keeps the offsets.
     """
     if not any(_has_nonzero_first_offset(column) for column in batch.columns):
         return batch
 
-    columns = []
-    for column in batch.columns:
-        if _has_nonzero_first_offset(column):
-            column = pyarrow.concat_arrays([column])  # This makes a compact copy.
-        columns.append(column)
-
-    # The copy still shares its dictionary with the original.
-    if any(_has_nonzero_first_offset(column) for column in columns):
-        raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
+    columns = [_with_offsets_from_zero(column) for column in batch.columns]
     return pyarrow.RecordBatch.from_arrays(columns, schema=batch.schema)
+
+
+def _with_offsets_from_zero(array: Any) -> Any:
+    """Return the array if its offsets start at 0, and otherwise a copy whose offsets do."""
+    if not _has_nonzero_first_offset(array):
+        return array
+
+    compact_copy = pyarrow.concat_arrays([array])
+
+    # Concatenating does not copy a dictionary, so it cannot repair the offsets inside one.
+    if _has_nonzero_first_offset(compact_copy):
+        raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
+    return compact_copy
 
 
 def _has_nonzero_first_offset(array: Any) -> bool:
     """Return whether the offsets of this array, or of any array nested in it, start above 0."""
+    if _own_offsets_start_above_zero(array):
+        return True
+    return any(_has_nonzero_first_offset(child) for child in _child_arrays(array))
+
+
+def _own_offsets_start_above_zero(array: Any) -> bool:
+    """Return whether this is an array of strings or lists whose first offset is not 0."""
+    offset_format = _offset_format(array.type)
+    if offset_format is None:  # This type has no offsets.
+        return False
+
+    offsets_buffer = array.buffers()[1]  # Buffer 0 is the bitmap of the nulls.
+    first_offset_bytes = _as_byte_view(offsets_buffer)[: calcsize(offset_format)]
+    return any(byte != 0 for byte in first_offset_bytes)
+
+
+def _child_arrays(array: Any) -> list[Any]:
+    """Return the arrays directly inside an array: its dictionary, its fields or its list items."""
     arrow_type = array.type
     if types.is_dictionary(arrow_type):
-        return _has_nonzero_first_offset(array.dictionary)
-
+        return [array.dictionary]
     if types.is_struct(arrow_type) or types.is_union(arrow_type):
-        fields = (array.field(position) for position in range(arrow_type.num_fields))
-        return any(_has_nonzero_first_offset(field) for field in fields)
-
-    offset_format = _offset_format(arrow_type)
-    if offset_format is not None:
-        offsets = _as_byte_view(array.buffers()[1])
-        first_offset = offsets[: calcsize(offset_format)]
-        if any(first_offset):  # One of its bytes is not zero.
-            return True
-
-    # The items of a list may have offsets of their own.
-    return hasattr(array, "values") and _has_nonzero_first_offset(array.values)
+        return [array.field(position) for position in range(arrow_type.num_fields)]
+    if hasattr(array, "values"):  # any kind of list
+        return [array.values]
+    return []
 
 
 def _offset_format(arrow_type: Any) -> _OffsetFormat | None:
@@ -412,7 +438,7 @@ def _table_to_batch(table: Any) -> Any:
 
     if any(column.num_chunks == 0 for column in table.columns):
         # Refuse unsupported types first, because `pyarrow.nulls` crashes on a union.
-        validate_stream(_write_batches(table.schema, []))
+        validate_and_measure_padding(_write_batches(table.schema, []))
 
     empty_arrays = []
     for column in table.columns:

@@ -198,8 +198,8 @@ def _max_diagonal_offset(longest_side: int) -> int:
     """
     max_index = _MAX_INT32 if longest_side <= _MAX_INT32 else _MAX_INT64
 
-    # Offsets must fit in 32 bits even in a huge array. Once ``resize()`` has made the array small,
-    # SciPy sizes its buffers by the full offsets, but fills them by offsets truncated to 32 bits.
+    # Limit offsets to 32 bits even in a huge array. If ``resize()`` later makes the array small,
+    # SciPy truncates them to 32 bits in some places only, and could then overrun its buffers.
     headroom = min(max_index - longest_side, _MAX_INT32)
 
     # A matrix product adds up to four offsets, or two offsets and the length of a side.

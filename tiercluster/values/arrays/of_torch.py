@@ -61,23 +61,30 @@ def _read_state(tensor: Any) -> _TensorState:
     _check_no_autograd_graph(tensor)
     _check_is_supported(tensor)
 
-    # Undo any lazy conjugation or negation, to see the elements as they are in memory.
-    raw = _toggle_lazy_flags(tensor.detach(), conjugate=tensor.is_conj(), negate=tensor.is_neg())
-    dimension_order = _dimensions_in_memory_order(raw)
-    if raw.is_contiguous():
-        contiguous = raw.cpu()
-    else:
-        contiguous = raw.permute(dimension_order).cpu().contiguous()
+    # PyTorch can conjugate or negate a tensor lazily, by only setting a flag. We store those flags
+    # separately, so clear them to get at the elements as they are in memory.
+    is_conj = tensor.is_conj()
+    is_neg = tensor.is_neg()
+    elements = _toggle_lazy_flags(tensor.detach(), conjugate=is_conj, negate=is_neg)
 
-    flat = contiguous.as_strided(size=[contiguous.numel()], stride=[1])
+    # Putting the dimensions in memory order avoids copying a tensor that is merely transposed.
+    dimension_order = _dimensions_in_memory_order(elements)
+    if elements.is_contiguous():
+        elements = elements.cpu()
+    else:
+        elements = elements.permute(dimension_order).cpu().contiguous()
+
+    # View the elements as bytes. ``Tensor.numpy()`` would stop the caller from resizing the tensor.
+    flat_elements = elements.as_strided(size=[elements.numel()], stride=[1])
+    data = numpy.from_dlpack(flat_elements.view(torch.uint8))
+
     return _TensorState(
         dtype=tensor.dtype,
-        shape=contiguous.shape,
+        shape=elements.shape,
         dimension_order=dimension_order,
-        # Avoid ``Tensor.numpy()``, after which the caller's tensor could never be resized.
-        data=numpy.from_dlpack(flat.view(torch.uint8)),
-        is_conj=tensor.is_conj(),
-        is_neg=tensor.is_neg(),
+        data=data,
+        is_conj=is_conj,
+        is_neg=is_neg,
         requires_grad=tensor.requires_grad,
         grad=tensor.grad,
     )
