@@ -280,7 +280,7 @@ class Api:
     def _should_store_inline(self, value: Large, metadata: Metadata, *, is_bulk: bool) -> bool:
         """Return whether a fairly large value is better stored as an ordinary entry than a file."""
         persists = self.persists(metadata.persist, metadata.cost_s)
-        if not value.may_be_entry:
+        if not value.may_be_entry:  # The value cannot be stored inline, whatever the speed.
             return False
         if value.size_bytes <= self.store.file_bytes:
             return True
@@ -471,6 +471,7 @@ class Api:
 
         started_at = monotonic()
         download = self.store.download(read, read.keys[index], manifest)
+        # Some decoders save a copy by taking over the buffer, which must then be writable.
         is_writable = (
             needs_writable_buffer(manifest.flags, manifest.size_bytes) or self.values.signs
         )
@@ -712,7 +713,8 @@ class Api:
     ) -> Procedure[list[tuple[bytes | Large, int]] | None]:
         """Attach the same tags and metadata to serialized values that will overwrite ``keys``.
 
-        If that fails, the keys are deleted, so that no old value survives the failed write.
+        If that fails, the keys are deleted, so that no old value survives the failed write. After
+        an error, the deletes are only queued, and the error is raised.
 
         Returns:
             The data and flags to store for each value, or None if the cache has no room for the
@@ -733,6 +735,7 @@ class Api:
             self.unconfirmed.add_pending(error, self.space.encode_keys(keys))
             raise
 
+        # The cache has no room for the tags, so the new values cannot be stored.
         yield from self.delete_many(keys)
         return None
 
@@ -832,7 +835,8 @@ class Api:
         encoded_keys = self.space.encode_keys(keys)
         datas, flags = self.values.encode_many(items.values(), encoded_keys)
 
-        # A value that serializes to `Large` has the flags ENVELOPE.
+        # Take the general path if there are tags, or any value may need a file. The serializer
+        # marks a very large value with the flags ENVELOPE, and the store has a threshold, too.
         if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self.store.file_bytes:
             values = zip(datas, flags, strict=True)
             entries = yield from self._build_entries_or_delete(keys, values, tags, metadata)
@@ -1054,21 +1058,23 @@ class Api:
         The value's files are uploaded first, and then the manifest that describes them is written
         under the key if the condition holds. An ADD also replaces an entry that reads as a miss.
         """
-        dead_version = None
+        dead_version = None  # the version of an entry that reads as a miss, for an ADD to replace
 
-        # Avoid an upload that is sure to be refused, unless checking would take about as long.
+        # Read the key first, to avoid an upload that is sure to be refused. For a compare-and-set
+        # of a few MiB, that read would take about as long as the upload.
         is_quick_cas = mode is Mode.CAS and value.size_bytes <= bytes_of(MAX_UNCHECKED_PIECES)
         if not is_quick_cas:
             read = GetOp((encoded_key,), meta=True)
             read.is_transfer = True
-            valid_entry = yield from self.read_entry(read)
-            existing = read.found(0)
-            if existing is not None and mode is Mode.CAS and existing.version != expected:
+            readable_entry = yield from self.read_entry(read)
+            stored_entry = read.found(0)
+
+            if mode is Mode.CAS and stored_entry is not None and stored_entry.version != expected:
                 return 0
-            if existing is not None and mode is Mode.ADD:
-                if valid_entry is not None:
+            if mode is Mode.ADD and stored_entry is not None:
+                if readable_entry is not None:
                     return 0
-                dead_version = existing.version
+                dead_version = stored_entry.version
 
         write = functools.partial(_store_entry_if, flags=flags, ttl_s=ttl_s, attachment=attachment)
 
@@ -1195,7 +1201,7 @@ class Api:
         *,
         is_retry: bool = False,
     ) -> Procedure[bool]:
-        """Cache a value that was computed after a miss. Return False if no value was stored.
+        """Cache a value that was computed after a miss.
 
         Another caller may have stored a value meanwhile. Ours replaces it, because ours may be from
         after a delete that the other caller's computation has missed. There are two exceptions:
@@ -1203,6 +1209,9 @@ class Api:
         - A usable persistent value is kept. Replacing it has to wait for the disk, and if that disk
           has failed, all its small persistent values would be invalidated.
         - A retry keeps any usable value, which may be newer than our first attempt.
+
+        Returns:
+            True if our value was stored, or one of these exceptions has kept the other value.
         """
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
@@ -1212,9 +1221,11 @@ class Api:
         # The key is usually still absent. Only an upload costs enough to check that first.
         if not isinstance(data, Large):
             version = yield from _fill_entry(encoded_key, data, flags, ttl_s)
-            if version != 0:  # The key was absent.
+            was_absent = version != 0
+            if was_absent:
                 return version != UNSTORED
 
+        # See whether the key has an entry, and whether one of the two exceptions protects it.
         read = GetOp((encoded_key,), meta=True)
         read.is_transfer = isinstance(data, Large)
         yield read
@@ -1353,12 +1364,16 @@ class Api:
 def _drop_outdated_results(
     entries: dict[int, Envelope], read: GetOp, check: TraceCheck
 ) -> Procedure[None]:
-    """Remove the results of cached functions from ``entries`` whose inputs have changed.
+    """Drop the cached results that are out of date, because a file or other input has changed.
 
-    Such a result is stored with a *trace*: a record of the inputs, such as files, that its function
-    has read. ``entries`` is keyed by the position of each entry's key in ``read``.
+    Args:
+        entries: The entries that were found, by the index of their key. This dict is modified.
+        read: The read that has found them.
+        check: Compares a result's *trace*, the stored list of what its function has read, with the
+            present state of those inputs.
     """
-    accepted_traces = set[bytes]()  # The results in a batch mostly have the same trace.
+    # The results in a batch mostly have the same trace, so remember those that need no new check.
+    accepted_traces = set[bytes]()
     for index, entry in list(entries.items()):
         trace = entry.metadata.trace
         if not trace or trace in accepted_traces:
@@ -1367,7 +1382,7 @@ def _drop_outdated_results(
         is_unchanged = yield from check.accepts(read.keys[index], trace)
         if not is_unchanged:
             del entries[index]
-        elif check.is_lasting(trace):
+        elif check.is_lasting(trace):  # It lists only inputs that stay fixed, such as libraries.
             accepted_traces.add(trace)
 
 
@@ -1510,7 +1525,8 @@ class Tags:
             yield from self._create_tokens(missing_ids, persist=persist, is_fill=given.is_optional)
             tokens |= yield from self._read_tokens(missing_ids, meta=persist)
 
-            # A node refuses to create a token if an offline disk may still have the old one.
+            # Where a token is still missing, try the tag's second (fallback) id next. A node
+            # refuses to create a token if an offline disk may still have the old one.
             ids = [tag_id if tag_id in tokens else fallback_tag_id(tag_id) for tag_id in ids]
         return None
 
@@ -1538,22 +1554,22 @@ class Tags:
         our_tokens = set(tokens)
         distinct_ids = list(dict.fromkeys(tag_id for tag_id, _ in tokens))
         stored_tokens = yield from self._read_tokens(distinct_ids, meta=True)
-        volatile = {
+        to_persist = {
             tag_id: token
             for tag_id, token in stored_tokens.items()
             if (tag_id, token.data) in our_tokens and not token.is_persistent
         }
-        if not volatile:
+        if not to_persist:
             return
 
         # Use a compare-and-set. If another client has just invalidated a tag, a plain write would
         # bring its token back, and with it all the invalidated entries. A refused write needs no
         # retry: the token is then either gone, or was made persistent by another writer.
-        datas = [token.data for token in volatile.values()]
-        flags = bytes([RAW | PERSISTENT] * len(volatile))
-        write = OnceStoreOp(Mode.CAS, self.encode_keys(volatile), datas, flags, ttl=None)
-        write.each_expected = [token.version for token in volatile.values()]
-        write.ttls = [token.ttl for token in volatile.values()]
+        datas = [token.data for token in to_persist.values()]
+        flags = bytes([RAW | PERSISTENT] * len(to_persist))
+        write = OnceStoreOp(Mode.CAS, self.encode_keys(to_persist), datas, flags, ttl=None)
+        write.each_expected = [token.version for token in to_persist.values()]
+        write.ttls = [token.ttl for token in to_persist.values()]
         yield write
 
         if UNSTORED in write.versions:

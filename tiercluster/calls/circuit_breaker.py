@@ -122,8 +122,11 @@ class CircuitBreaker:
             raise Unavailable(self._outage_message)
 
         sent_at = monotonic()
+        # A request that is sent shortly before its deadline may fail even on a healthy cluster.
         has_enough_time = operation.until - sent_at >= MIN_TIMEOUT_SHARE * timeout_s
-        # A failure means recomputing, so it is worth waiting for a slow or restarting node.
+
+        # A failure means recomputing, so always wait for a node that may be restarting. If there is
+        # enough time, also wait for a node that is short of CPU time (COSTLY).
         operation.patience = Patience.COSTLY if has_enough_time else Patience.ALWAYS
 
         try:
@@ -224,14 +227,13 @@ class CircuitBreaker:
         """Store the oldest result that was computed during the outage, and take it off the queue.
 
         If the cluster fails again, the error is raised and the result stays queued, for up to
-        STORE_TRIES attempts. Any other error discards the result.
+        STORE_TRIES attempts. Any other `TierclusterError` discards the result.
         """
         result = self.deferred[0]
         result.tries += 1
 
-        # The write is a compare-and-set against a version from before the outage. If the cluster
-        # was replaced meanwhile, an unrelated entry may have that version, and we would overwrite
-        # it with a result that has since been invalidated.
+        # Discard the result if the cluster was replaced meanwhile. The write is a compare-and-set,
+        # and its version from before the outage could match an unrelated entry in a new cluster.
         is_same_cluster = result.store_id == current_store_id
         if is_same_cluster:
             try:

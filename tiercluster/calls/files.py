@@ -180,10 +180,10 @@ class Reading:
             if self._needs_seek:
                 raise Unavailable(EARLIER_READ_FAILED)
 
-            # The flag stays set if this fails or is cancelled. The caller's `read` has then lost
-            # the bytes that it had collected, so reading on would silently skip them.
+            # Forbid further reads until this one has succeeded. If it fails or is cancelled, `read`
+            # loses the bytes that it had collected, so reading on would silently skip them.
             self._needs_seek = True
-            yield from self._download.keep()
+            yield from self._download.keep()  # Keep the value readable even if it is overwritten.
             is_buffered = 0 <= self.position - self._buffer_start < len(self._buffer)
             if not is_buffered:
                 yield from self._refill_buffer(self._download, max_bytes)
@@ -202,7 +202,7 @@ class Reading:
         wanted_bytes = bytes_of(piece_count)
 
         is_sequential = start == self._buffer_start + len(self._buffer)
-        if is_sequential:
+        if is_sequential:  # Double the buffer each time, so that a long read needs few requests.
             wanted_bytes = max(wanted_bytes, 2 * len(self._buffer))
         size_bytes = min(wanted_bytes, bytes_of(BUFFERED_PIECES), self.size_bytes - start)
 
@@ -267,13 +267,24 @@ class Writing:
             version = yield from self._store_from_memory(bytes(unsent))
             yield from upload.abandon()
         else:
-            flags = self._api.add_storage_flags(ENVELOPE, self._metadata, is_large=True)
-            yield from self._api.persist_tokens(flags, self._metadata)
-            yield from upload.send((unsent,))
-            version = yield from upload.finish(RAW, commit=partial(self._store_entry, flags))
+            version = yield from self._finish_upload(upload, unsent)
 
-        if not version:
+        if version == 0:  # The store had no room for the value.
             raise Unavailable(NO_ROOM)
+
+    def _finish_upload(self, upload: Upload, unsent: bytearray) -> Procedure[int]:
+        """Upload the rest of a large value, and point the key to its files.
+
+        Returns:
+            The key's new version, or 0 if the value was not stored.
+        """
+        # The key's own entry is an envelope of metadata, whereas the files hold the raw bytes.
+        entry_flags = self._api.add_storage_flags(ENVELOPE, self._metadata, is_large=True)
+        store_entry = partial(self._store_entry, entry_flags)
+
+        yield from self._api.persist_tokens(entry_flags, self._metadata)
+        yield from upload.send((unsent,))
+        return (yield from upload.finish(flags=RAW, commit=store_entry))
 
     def _store_from_memory(self, content: bytes) -> Procedure[int]:
         """Store the complete value as `set` would. Return its version, or 0 if not stored."""

@@ -111,7 +111,7 @@ class CacheLock:
         try:
             yield from self._store_if_free(ttl_s)
         finally:
-            # If the caller released the lock meanwhile, our write may have arrived afterwards.
+            # Queue a second release if the caller's came meanwhile: our write may have undone it.
             if not self.is_held:
                 self._registry.release_later(self)
 
@@ -251,8 +251,8 @@ def _drop_stale_registrations(registrations: _Registrations) -> None:
 
 def _renew_locks(locks: Sequence[CacheLock], *, extra_ttl_s: float) -> Procedure[None]:
     """Restart the TTL of these locks, and retake those that were lost."""
-    # If we have lost a lock, this may prolong the lock of its next holder. That does no harm, since
-    # both of us are computing the value that the other callers wait for.
+    # Renew all locks in one request, without checking that they are still ours. Prolonging another
+    # holder's lock does no harm, since both of us are computing the value that others wait for.
     ttl_s = max(lock.ttl_s for lock in locks) + extra_ttl_s
     touch = TouchOp([lock.encoded_key for lock in locks], ttl_s)
     yield touch

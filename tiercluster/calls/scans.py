@@ -116,8 +116,9 @@ def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) ->
             one, the store may stop counting at the client's timeout.
     """
     delete = _delete_and_count(api, selector, on_keys)
-    if on_keys is not ignore_keys:
-        return delete
+    has_progress_callback = on_keys is not ignore_keys
+    if has_progress_callback:
+        return delete  # A caller that shows progress is willing to wait, so there is no deadline.
     return api.store.apply_deadline(api.new_deadline(), delete)
 
 
@@ -144,24 +145,31 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     ``group`` ends with a Redis-style hash tag, as in ``f:{1a2b}``, so its keys are on one node.
 
     Returns:
-        The deleted keys, as listed just before the delete. Keys written in between are deleted too.
+        The deleted keys, except any that were written while this call was running.
     """
     encoded_prefix = api.space.starting_with(group)
-    kept_suffix = api.space.starting_with(kept)[len(encoded_prefix) :]
+
+    # A selection names the key to spare by what follows the prefix: ":x" for ``f:{1a2b}:x``.
+    encoded_kept_key = api.space.starting_with(kept)
+    kept_suffix = encoded_kept_key[len(encoded_prefix) :]
     selection = Selection(encoded_prefix, excluded=decode_text(kept_suffix))
 
-    def list_and_delete() -> Procedure[list[str]]:
-        listed_keys = yield from all_keys(api, group)
-        yield from api.store.delete_selected(selection.encode(), on_deleted=None)
-        return [api.space.text(key) for key in listed_keys if selection.has(key)]
-
+    delete = _list_and_delete(api, group, selection)
     try:
-        return (yield from with_deadline(api.new_deadline(), list_and_delete()))
+        return (yield from with_deadline(api.new_deadline(), delete))
     except TierclusterError as error:
-        # The retry also deletes ``kept``, which at worst costs a recomputation.
+        # Queue a background retry. It also deletes ``kept``, which at worst costs a recomputation.
         retry = bulk_delete_of(api, encoded_prefix)
         api.unconfirmed.add_pending_group(error, encoded_prefix, retry)
         raise
+
+
+def _list_and_delete(api: Api, prefix: str, selection: Selection) -> Procedure[list[str]]:
+    """Delete the selected keys, all of which have this prefix, and return their names."""
+    # The store does not report which keys it deletes, so list them first.
+    listed_keys = yield from all_keys(api, prefix)
+    yield from api.store.delete_selected(selection.encode(), on_deleted=None)
+    return [api.space.text(key) for key in listed_keys if selection.has(key)]
 
 
 def bulk_delete_of(api: Api, selector: bytes) -> BulkDelete:

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from tiercluster.common.clock import monotonic
@@ -33,7 +32,6 @@ from tiercluster.operations.operations import (
     DeleteOp,
     GetOp,
     Operation,
-    Patience,
     PeekOp,
     StoreOp,
     TouchOp,
@@ -242,23 +240,31 @@ class Unconfirmed:
         self.retry_soon()  # A forked child has no background thread yet.
         operation.until = min(operation.until, monotonic() + timeout)
 
-        # Decide what to hide before sending. Otherwise the background thread could complete a
-        # delete while the old value is on its way to us, and we would return that value.
+        # Note which keys have a pending delete before sending the operation. Afterwards is too
+        # late: the delete could be confirmed while a read's old value is on its way to us.
         hidden_indexes = [index for index, key in enumerate(operation.keys) if self.hides(key)]
 
         if hidden_indexes and operation.is_write:
             hidden_keys = [operation.keys[index] for index in hidden_indexes]
-            deletes = self._complete_deletes(hidden_keys, operation.until)
-            # The deletes wait for unreachable nodes just as long as the write itself would.
-            send_like_write = partial(_send_with_patience, operation.patience)
-            yield from intercepted(deletes, Operation, send_like_write)
+            yield from self._complete_deletes_before(operation, hidden_keys)
 
         try:
             yield operation
-        finally:  # Even a failed read may have partial results.
+        finally:
+            # Turn those keys into misses. Even a failed read may have partial results.
             if isinstance(operation, GetOp | PeekOp):
                 for index in hidden_indexes:
                     operation.hide(index)
+
+    def _complete_deletes_before(self, write: Operation, keys: Sequence[bytes]) -> Procedure[None]:
+        """Perform the pending deletes of some of a write's keys, within the write's deadline."""
+
+        def send_as_patiently_as_write(delete: Operation) -> Procedure[None]:
+            delete.patience = write.patience  # whether to wait for unreachable nodes
+            yield delete
+
+        deletes = self._complete_deletes(keys, write.until)
+        return intercepted(deletes, kind=Operation, replace=send_as_patiently_as_write)
 
     def _complete_deletes(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
         """Perform all pending deletes that cover these keys, so that the keys can be written.
@@ -372,8 +378,8 @@ class Unconfirmed:
                 delete_id: delete.request_count for delete_id, delete in reserved.items()
             }
 
-        # This is deliberately not a `finally`. After a cancellation the request may still be in
-        # flight, and could undo a later write, so the reservations are left to expire.
+        # End the reservations after a success or a cluster error, but let them expire after a
+        # cancellation: the delete may then still be in flight, and could undo a later write.
         try:
             yield request_counts
         except TierclusterError:
@@ -390,7 +396,8 @@ class Unconfirmed:
         with fork_lock():
             for delete_id, count_when_sent in request_counts.items():
                 delete = self.pending.get(delete_id)
-                # If another call has failed since, it may concern a value from after our delete.
+                # Keep the delete pending if another call has asked for it since we sent ours. That
+                # call may need to remove a value that was written after our delete.
                 if delete is None or delete.request_count != count_when_sent:
                     continue
 
@@ -399,11 +406,6 @@ class Unconfirmed:
                 elif isinstance(delete_id, _GroupId):
                     self._group_deletes.pop(delete_id, None)
                 del self.pending[delete_id]
-
-
-def _send_with_patience(patience: Patience, operation: Operation) -> Procedure[None]:
-    operation.patience = patience
-    yield operation
 
 
 def _group_of(key: bytes) -> _GroupId:

@@ -60,14 +60,14 @@ class EmbeddedConnection:
         self._counts = Counts()
         self._is_closed = False
         self._engine = get_engine(parent)
+
+        # Register with the shared engine, which closes its files when its last connection leaves.
         self._token = self._engine.connect()
 
-        # The finalizer belongs to the connection. If the engine had one instead:
-        # 1. Its last connection is dropped, and that finalizer begins to close the files.
-        # 2. Weak references work until a finalizer ends, so another thread gets the same engine.
-        # 3. The files are closed under that thread, and no finalizer runs a second time.
+        # Also leave if this connection is garbage-collected without `close`. A finalizer on the
+        # engine itself would be unsafe: another thread could get the engine while it is closing.
         finalizer = finalize(self, self._engine.disconnect, self._token, may_block=False)
-        finalizer.atexit = False
+        finalizer.atexit = False  # The engines have an exit handler of their own.
 
     def call(self, operation: Operation, timeout: float) -> None:
         """Run an operation, and fill in its results."""

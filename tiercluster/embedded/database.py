@@ -121,7 +121,8 @@ class Database:
         if not {DATABASE_FILE, SYNCED_FILE}.issubset(os.listdir(store)):
             raise CorruptionError("a file is missing")
 
-        # Read this before the database's state, because other processes may advance both.
+        # Read the number of the last synced commit before opening the database. In the other order,
+        # a commit by another process in between would look like one that the database has lost.
         self._synced_file = resources.enter_context(FileIO(store / SYNCED_FILE, "r+"))
         synced_commit = self.read_synced_commit()
 
@@ -130,7 +131,7 @@ class Database:
         self._log_stat = self._log_file.stat()
         self._log_index_stat = os.stat(store / LOG_INDEX_FILE)
 
-        # An exact comparison ensures that a view or a trigger planted by an attacker never runs.
+        # Require exactly our schema, so that a view or a trigger planted by an attacker never runs.
         expected_schema = [(statement,) for statement in SCHEMA]
         if self.query("SELECT sql FROM sqlite_master") != expected_schema:
             raise CorruptionError("it has other tables")
@@ -149,7 +150,7 @@ class Database:
         """
         store = self.folders.store
 
-        # For the same reason, our descriptors must be closed after the connection is.
+        # Close our descriptors after the connection, or closing them would drop its locks.
         closed_last = resources.enter_context(ExitStack())
 
         self.sql = resources.enter_context(closing(_connect(self._path)))
@@ -286,6 +287,7 @@ def create_database(folder: Path) -> None:
         _verify_opened_files(path)
         # A half-written folder is never used, so one sync at the end is enough.
         sql.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        # These two settings take effect only before the first table is created.
         sql.executescript(f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = FULL")
         sql.executescript(b";".join(SCHEMA).decode())
         sql.execute("INSERT INTO state VALUES (?)", (state.pack(),))
@@ -293,6 +295,8 @@ def create_database(folder: Path) -> None:
 
     with FileIO(path, "r+") as file:
         sync_data(file.fileno())
+
+    # This file tells later openers which commit the database must have reached. There is none yet.
     replace_file(folder / SYNCED_FILE, _pack_commit_number(0))
 
 

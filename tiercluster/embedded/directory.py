@@ -126,6 +126,7 @@ class CacheFolders:
             if not is_hard_link(path):
                 cut_off(path)
 
+        # Hard links are replaced under the lock, so look for them again once we have it.
         def replace_hard_links() -> None:
             for path in self._find_replaceable_hard_links(skipped_folders):
                 cut_off(path)
@@ -138,8 +139,8 @@ class CacheFolders:
         """Return the hard-linked files of the database, unless some process has it open."""
         hard_links = list(ways_out(self.store, skipped_folders))
 
-        # A database has no hard links when it is opened. If it is in use, it is therefore the
-        # original of a later copy, and its processes would go on using the files that we replace.
+        # Leave the files alone while they are in use: those processes would go on with the old
+        # ones. The links must then have been made by copying this cache after it was opened.
         if hard_links and self.count_processes() > 0:
             return []
         return hard_links
@@ -157,8 +158,8 @@ class CacheFolders:
         path = self._process_markers / self._identity.file_name
         marker = Marker(path) if self._identity.has_private_disk else HeartbeatMarker(path)
 
-        # Each host adds its marker before it looks for others. So if two hosts arrive at once, at
-        # least one of them sees the other.
+        # Look for other hosts only now that our own marker exists. If two hosts arrive at once, at
+        # least one of them then sees the other.
         try:
             self.count_processes()  # This raises if it finds another host.
         except BaseException:

@@ -155,8 +155,8 @@ class EmbeddedStore(Store):
         selection = selection_of(selector)
         deleted_count = yield from _delete_matching_keys(selection, on_deleted)
 
-        # A running cached function keeps a placeholder under its key. It may move the placeholder
-        # once, to another key in the same slot, and so escape a single pass:
+        # Make a second pass if all selected keys share one hash slot, as those of one cached call
+        # do. A running call may move its placeholder once within that slot, and so escape one pass:
         # 1. Our first batch ends before the placeholder.
         # 2. The function moves it to an earlier key, and sees that it has not been deleted.
         # 3. We continue after the new key, so the function's result would survive the delete.
@@ -164,7 +164,7 @@ class EmbeddedStore(Store):
         if deleted_count > 0 and is_single_slot:
             deleted_count += yield from _delete_matching_keys(selection, on_deleted)
 
-        # Only deletes that report their count, as those of users do, give the space back at once.
+        # Give the disk space back at once only after a user's delete. Those pass `on_deleted`.
         reclaim_space = deleted_count > 0 and on_deleted is not None
         yield from run_with_engine(partial(_finish_delete, selection, reclaim_space=reclaim_space))
 

@@ -174,6 +174,7 @@ class Engine:
                     failure = classify_error(error)
                     if failure is not FailureKind.BUSY:
                         self._recover_or_raise(error, failure, earlier_failures)
+                        earlier_failures.append(failure)
                         continue
 
                     if lock_wait is None:
@@ -265,7 +266,7 @@ class Engine:
             if not database.pending_hits:
                 return
         elif database.flush_hits_at > database.now():
-            return
+            return  # No flush is due yet.
 
         try:
             # Every transaction saves the pending hits, so an empty one is enough.
@@ -323,7 +324,7 @@ class Engine:
             if self._is_in_eviction_cooldown():
                 raise
 
-        # The eviction counts as futile until the write has succeeded.
+        # Start the cooldown now, in case the lines below raise, and cancel it if they succeed.
         self._futile_eviction_at = awake_time()
         self._free_disk_space(needed_bytes, timeout_s)
         result = write()
@@ -422,31 +423,32 @@ class Engine:
         return folders.run_locked(retry)
 
     def _recover_or_raise(
-        self, error: Exception, failure: FailureKind, failures: list[FailureKind]
+        self, error: Exception, failure: FailureKind, earlier_failures: list[FailureKind]
     ) -> None:
         """Prepare to retry a call after a database error, or raise if a retry would not help.
 
         Args:
             error: The error.
             failure: The kind of the error.
-            failures: The call's earlier failures. This failure is appended.
+            earlier_failures: How the call's earlier attempts have failed.
         """
-        is_repeated = failure in failures
-        failures.append(failure)
+        is_repeated = failure in earlier_failures
+        attempt_count = len(earlier_failures) + 1
 
         match failure:
             case FailureKind.FULL:
                 if self._folders is not None:
                     with suppress(OSError):
                         self._folders.release_reserve()
-                # Only opening the database is retried here. If it is open, the caller can evict.
+                # If the database is open, let the error reach the caller, which can evict entries.
+                # If not, the space that was just released may be enough to open it.
                 should_retry = not is_repeated and self._database is None
             case FailureKind.FAILED:
                 self._close_and_unregister()  # The retry reopens the database.
                 should_retry = not is_repeated
             case FailureKind.DAMAGED | FailureKind.BUSY:
                 self._close_and_unregister()
-                should_retry = len(failures) < MAX_ATTEMPTS
+                should_retry = attempt_count < MAX_ATTEMPTS
             case _:
                 assert_never(failure)
 
@@ -480,8 +482,8 @@ class Engine:
         )
         if not has_timed_out_before:
             if stalled_s < wait.timeout_s:
-                return
-            self._last_stall = _Stall(commit_number, stalled_s)
+                return  # The caller should keep waiting.
+            self._last_stall = _Stall(commit_number, stalled_s)  # Later calls need not wait.
 
         raise LockTimeout(
             f"another process has locked {self._directory.name} and makes no progress; if it was "
@@ -489,7 +491,7 @@ class Engine:
         )
 
     def _read_commit_number(self) -> int:
-        """Return the number of the latest commit. An unreadable database counts as a new one."""
+        """Return the number of the latest commit, or 0 if the database is closed or unreadable."""
         if self._database is not None:
             with suppress(*_DATABASE_ERRORS):
                 return self._database.read_state().commit_number
@@ -574,6 +576,7 @@ class Engine:
             marker.remove()
             with suppress(OSError):
                 # Counting also removes the markers of killed workers, which keep other hosts out.
+                # The last process to leave reserves disk space with which to reopen the database.
                 is_last_process = folders.count_processes() == 0
                 if is_last_process and was_open:
                     folders.refill_reserve()

@@ -268,7 +268,8 @@ class Transaction:
         """Call ``make_changes`` with this transaction, commit, and return the function's result."""
         database = self.database
 
-        # The commit or rollback at the end of this block is C code, which Ctrl-C cannot skip.
+        # The connection's own context manager commits or rolls back. It is written in C, so a
+        # KeyboardInterrupt cannot skip that and leave the transaction open.
         with database.sql as sql:
             sql.execute("BEGIN IMMEDIATE")
             self._load_state()
@@ -277,7 +278,7 @@ class Transaction:
             self._write_collected_changes()
             sql.execute("UPDATE state SET packed = ?", (self.state.pack(),))
 
-        # A removal must be synced even if an earlier commit made it. Otherwise:
+        # Ask for an fsync if any removal is not on disk yet, even an earlier commit's. Otherwise:
         # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
         # 2. We write or delete that key. It has no entry, so we seem to remove nothing.
         # 3. A power cut undoes both commits, and the old value is back.
@@ -430,7 +431,11 @@ class Transaction:
         return header.version
 
     def _allocate_position(self, disk_bytes: int) -> int:
-        """Count the bytes of a new entry as written, and return the entry's row id."""
+        """Count the bytes of a new entry as written, and return the entry's row id.
+
+        The id is the number of the entry's first byte, among all bytes ever written, from 1. So it
+        also tells how recent the entry is.
+        """
         state = self.state
         state.written_bytes += disk_bytes
 
@@ -481,7 +486,11 @@ class Transaction:
     # --- eviction priorities, which `operations/ranking.py` explains ------------------------------
 
     def _add_eviction_rank(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
-        """Give a new entry its place in the eviction order. The lowest priority goes first."""
+        """Give a new entry its place in the eviction order. The lowest priority goes first.
+
+        Besides ordinary values, there are two special kinds of entry. A *claim* is a placeholder
+        for a result that is being computed. A *token* keeps the values with one tag valid.
+        """
         if is_claim(header.value_prefix, header.flags):
             return  # A placeholder must stay until its result has been computed.
 
@@ -489,7 +498,10 @@ class Transaction:
             # Evicting a tag's token invalidates all values with the tag, so it ranks above them.
             self.state.tag_token_count += 1
             priority = TOKEN_PRIORITY + self.state.tag_token_count
-            self._new_rank_rows.append((header.position, priority, 0, disk_bytes, 0))
+            cost_per_byte = 0
+            is_new = 0  # A token needs no further protection from eviction.
+            rank_row = (header.position, priority, cost_per_byte, disk_bytes, is_new)
+            self._new_rank_rows.append(rank_row)
         else:
             self._rank_by_cost(header, disk_bytes, cost_s)
 
@@ -521,7 +533,8 @@ class Transaction:
         if not database.pending_hits:
             return
 
-        # The parameters are numbered, because binding them by name is slower for many rows.
+        # The parameters are numbered, because binding them by name is slower for many rows:
+        # ?1 is the entry's position, ?2 its new hits, ?3 the token count, and ?4 the base priority.
         total_hits = f"min(hits + ?2, {MAX_HITS})"
         statement = f"""
             UPDATE ranks
@@ -550,6 +563,7 @@ class Transaction:
         if not owners:
             return
 
+        # The attachment ranks above its owner by a bonus, which grows with the ratio of the sizes.
         # `priority`, `cost` and `bytes` are the owner's. `key` and `body` are the attachment's.
         attachment_bytes = f"({ROW_OVERHEAD_BYTES} + 2 * length(key) + length(body))"
         bonus = f"cost * (0.5 + 1.0 * bytes / {attachment_bytes} / {ATTACHMENT_SPACE_DIVISOR})"

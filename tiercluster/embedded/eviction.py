@@ -128,12 +128,13 @@ def is_worth_storing(
         capacity_bytes: How much space all entries together may take.
     """
     fits_without_eviction = database.used_bytes() + size_bytes <= capacity_bytes
-    is_huge = HUGE_SHARE * size_bytes > database.state.limit_bytes
+    is_huge = HUGE_SHARE * size_bytes > database.state.limit_bytes  # over an eighth of the cache
     if fits_without_eviction or not is_huge:
         return True
 
     # Add up the unexpired entries whose eviction priority is far above the new value's.
-    priority_gain = gain_of(cost_s / size_bytes, hits=0, draw=0.5)
+    average_jitter = 0.5  # A real priority includes a random number between 0 and 1.
+    priority_gain = gain_of(cost_s / size_bytes, hits=0, draw=average_jitter)
     priority_threshold = database.state.base_priority + WORTH_FACTOR * priority_gain
     [(more_valuable_bytes,)] = database.query(
         "SELECT total(bytes) FROM ranks WHERE priority > ? AND position NOT IN"
@@ -144,10 +145,10 @@ def is_worth_storing(
 
 
 def evict_batch(transaction: Transaction, target_bytes: int) -> bool:
-    """Do one short step towards a cache of ``target_bytes``. Return whether more work remains.
+    """Do one short step towards a cache of ``target_bytes``. Return whether to call this again.
 
-    Expired entries are always deleted. Other entries are evicted only if none has expired, and the
-    cache is still too large.
+    A batch of expired entries is deleted even if the cache is small enough. Other entries are
+    evicted only if none has expired, and the cache is too large.
     """
     # The order of eviction depends on which entries are still new, so update that first.
     has_more_to_age = _age_new_entries(transaction)
@@ -167,7 +168,7 @@ def evict_batch(transaction: Transaction, target_bytes: int) -> bool:
         if evicted:
             return True
 
-    # The cache is small enough, or nothing is left to evict.
+    # The cache is small enough, or nothing is left to evict. Record that its size was checked.
     state = transaction.state
     state.written_bytes_at_size_check = state.written_bytes
     state.size_checked_at = transaction.now
@@ -215,7 +216,8 @@ def _age_new_entries(transaction: Transaction) -> bool:
     )
     if rows_over_limit:
         [(position,)] = rows_over_limit
-        end = max(position, start + MAX_AGED_ENTRIES)  # Advance even if the position is damaged.
+        # Each entry takes at least one byte, so a lower position can only come from a corrupt row.
+        end = max(position, start + MAX_AGED_ENTRIES)
 
     database.query("UPDATE ranks SET is_new = 0 WHERE position > ? AND position <= ?", (start, end))
     state.last_old_position = end
@@ -223,16 +225,18 @@ def _age_new_entries(transaction: Transaction) -> bool:
 
 
 def _choose_victims(transaction: Transaction, bytes_to_free: int) -> Iterator[EntryHeader]:
-    """Yield the entries to evict next, until their sizes add up to ``bytes_to_free``."""
+    """Yield the entries to evict next, until their sizes add up to ``bytes_to_free``.
+
+    Each evicted value also raises the cache's ``base_priority``, from which the priorities of new
+    and newly read values start. Values that are no longer read thus fall behind (GreedyDual).
+    """
     state = transaction.state
     max_count = min(bytes_to_free // ROW_OVERHEAD_BYTES + 1, MAX_BATCH_ENTRIES)
 
     for key, packed_header, priority, size_bytes in _query_candidates(transaction, max_count):
         is_tag_token = priority >= TOKEN_PRIORITY
         if not is_tag_token:
-            # As in the GreedyDual algorithm, later priorities start from that of the last victim,
-            # so values that are no longer read fall behind. The cap keeps cheap values from
-            # inheriting the priority of a costly victim.
+            # Without the cap, new cheap values would inherit the priority of a costly victim.
             capped_priority = min(priority, state.newest_priority)
             state.base_priority = max(state.base_priority, capped_priority)
 
@@ -273,7 +277,7 @@ def sweep_orphaned_files(database: Database) -> None:
     if not candidates:
         return
 
-    # Look again: a writer may just have stored its entry, and then removed its marker file.
+    # Read the ids again, to spare the files of an upload that has finished since the first read.
     ids_in_use = _read_file_ids(database)
 
     # Without this sync, a power cut could bring back a removed entry whose file we have deleted.

@@ -150,7 +150,7 @@ def _handle_get(engine: Engine, operation: GetOp, timeout_s: float) -> None:
         batch_bytes, damaged_keys = engine.run(partial(_read_batch, operation, start), timeout_s)
         total_bytes += batch_bytes
         if damaged_keys:
-            # A damaged entry would keep a recomputed value from being stored under its key.
+            # Remove damaged entries, or they would keep recomputed values from being stored.
             with suppress(Unavailable):
                 engine.write_without_sync(partial(entries.remove_damaged, damaged_keys), timeout_s)
         engine.flush_hits()
@@ -250,10 +250,10 @@ def _handle_store(engine: Engine, operation: StoreOp, timeout_s: float) -> None:
         try:
             operation.versions[batch] = engine.write(store_batch, timeout_s, size_bytes=batch_bytes)
         except LockTimeout as error:
-            # Only the results of cached functions have attachments, and costly ones are persistent.
+            # Report the timeout as an outage if this is a cached function's costly result: the
+            # client then keeps it and stores it later. Only results have attachments.
             is_costly_result = operation.attachments and operation.flags[0] & PERSISTENT
             if is_costly_result:
-                # This error opens the client's circuit breaker, which stores the result later.
                 raise DeadlineExceeded(str(error)) from None
             raise
 
@@ -291,14 +291,15 @@ def _store_value(
 
     if not _is_condition_met(operation, index, old_header):
         if old_header is not None and not is_compare_and_set and is_claim(value, flags):
-            # The caller tried to store a placeholder, so it is about to compute a new result. It
-            # can store that only by replacing the old entry, which must not be evicted meanwhile.
+            # Protect the old entry from eviction. The caller has tried to store a placeholder, so
+            # it is about to compute a result, which it can store only by replacing that entry.
             transaction.pin(old_header, until=expires_at)
         return 0
 
     if old_header is not None:
         transaction.remove(old_header, by_version=is_compare_and_set)
     elif not is_claim(value, flags):
+        # Make sure that the key really has no entry, and that a corrupt index does not hide one.
         verify_index_near(transaction.database, key)
 
     attachment = operation.attachments[index] if operation.attachments else None
@@ -363,31 +364,52 @@ def _set_ttl(keys: Sequence[bytes], ttl_s: float | None, transaction: Transactio
 
 
 def _increment(request: Incr, transaction: Transaction) -> Counter:
-    """Add to a counter. A missing counter is created if the request has an initial value."""
+    """Add to a counter, and return the outcome, including the new value.
+
+    A counter that is missing or damaged starts anew if the request has an initial value. A value
+    that is not an integer is left unchanged.
+
+    Raises:
+        SerializationError: The sum does not fit into 64 bits.
+    """
     old_header = transaction.find_unexpired([request.key]).get(request.key)
     old_value = None if old_header is None else transaction.read_value(old_header)
-    flags = (INT | PERSISTENT) if request.persist else INT
+    if old_header is None or old_value is None:
+        return _create_counter(request, transaction)
 
-    if old_header is not None and old_value is not None:
-        is_integer = (old_header.flags & ENCODING) == INT and _INTEGER.fullmatch(old_value)
-        if not is_integer:
-            return Counter(found=True, integer=False, value=0, version=old_header.version)
+    is_integer = (old_header.flags & ENCODING) == INT and _INTEGER.fullmatch(old_value)
+    if not is_integer:
+        return Counter(found=True, integer=False, value=0, version=old_header.version)
 
-        # An existing counter keeps its expiry and its persistence.
-        total = int(old_value) + request.delta
-        expires_at = old_header.expires_at
-        flags |= old_header.flags
-    elif request.initial is not None:
-        verify_index_near(transaction.database, request.key)
-        total = request.initial + request.delta
-        expires_at = transaction.expiry_time(request.ttl)
-    else:
+    total = _add_without_overflow(int(old_value), request.delta)
+
+    # An existing counter keeps its expiry and its persistence.
+    flags = _counter_flags(request) | old_header.flags
+    transaction.remove(old_header)
+    version = transaction.add(request.key, b"%d" % total, flags, old_header.expires_at)
+    return Counter(found=True, integer=True, value=total, version=version)
+
+
+def _create_counter(request: Incr, transaction: Transaction) -> Counter:
+    """Store a new counter at its initial value plus the delta. Without that value, do nothing."""
+    if request.initial is None:
         return Counter(found=False, integer=True, value=0, version=0)
 
+    # Make sure that the key really has no entry, and that a corrupt index does not hide one.
+    verify_index_near(transaction.database, request.key)
+
+    total = _add_without_overflow(request.initial, request.delta)
+    expires_at = transaction.expiry_time(request.ttl)
+    version = transaction.add(request.key, b"%d" % total, _counter_flags(request), expires_at)
+    return Counter(found=True, integer=True, value=total, version=version)
+
+
+def _counter_flags(request: Incr) -> int:
+    return (INT | PERSISTENT) if request.persist else INT
+
+
+def _add_without_overflow(value: int, delta: int) -> int:
+    total = value + delta
     if not MIN_INT <= total <= MAX_INT:
         raise SerializationError("the counter would overflow 64 bits")
-
-    if old_header is not None:
-        transaction.remove(old_header)
-    version = transaction.add(request.key, b"%d" % total, flags, expires_at)
-    return Counter(found=True, integer=True, value=total, version=version)
+    return total

@@ -121,10 +121,8 @@ def is_marker_held(path: Path) -> bool:
             return False
 
         with closing(OpenFile(path, os.O_RDONLY)) as file:
-            # We may remove the file only while we lock it, and it is still at its path. Otherwise:
-            # 1. We find a new marker before it is locked, and take it for abandoned.
-            # 2. Its process notices that, and creates another marker at the same path.
-            # 3. We remove that second marker, and the work that it stands for is unprotected.
+            # Treat the marker as held unless we can lock it and it is still the file at this path.
+            # If it has been replaced since we opened it, we would remove a live process's marker.
             have_lock = lock_descriptor(file.descriptor, blocking=False)
             if not have_lock or not file.is_in_place:
                 return True

@@ -230,12 +230,16 @@ class FileDownload(Download):
         self._current_part_number = 0
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """Return the whole value in one buffer, memory-mapping its file if possible."""
+        """Return the whole value in one buffer.
+
+        A writable buffer, as arrays need, is memory-mapped if the value is one uncompressed file.
+        Otherwise the value is copied from its files.
+        """
         size_bytes = self.manifest.size_bytes
         reader = yield from self._get_reader(0)
 
         # Copying a small file is as fast, and Linux allows a process only 65,530 mappings.
-        is_worth_mapping = is_writable and size_bytes > bytes_of(1)
+        is_worth_mapping = is_writable and size_bytes > bytes_of(piece_count=1)
         is_single_file = size_bytes <= self.manifest.part_bytes
         if is_worth_mapping and is_single_file and not reader.is_compressed:
             map_file = partial(reader.part_file.map, is_writable)
@@ -280,7 +284,11 @@ class FileDownload(Download):
             raise PartGone(GONE_MESSAGE) from None
 
     def _run_file_read(self, read: FileWork) -> Procedure[Buffer]:
-        """Run a read of the value's files. If it fails, raise `PartGone`, which means a miss."""
+        """Run a read of the value's files, and delete them if they turn out to be damaged.
+
+        Raises:
+            PartGone: The files are damaged or unreadable. Callers treat that as a miss.
+        """
         try:
             content: Buffer = yield read
         except DamagedFile:
@@ -299,4 +307,5 @@ class FileDownload(Download):
 
 def _read_piece(reader: PartReader, part_offset: int, into: memoryview, buffer_offset: int) -> None:
     """Read one piece of a part into its place in a larger buffer."""
-    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + bytes_of(1)])
+    buffer_end = buffer_offset + bytes_of(piece_count=1)
+    reader.read_piece(part_offset, into[buffer_offset:buffer_end])

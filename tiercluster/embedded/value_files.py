@@ -108,9 +108,10 @@ def _try_write_compressed(file: FileIO, part: Part, buffers: Sequence[Piece]) ->
     if not _does_sample_compress(compressor, view_of(largest_buffer)):
         return False
 
-    offsets = [0]
+    uncompressed_pieces = regroup_buffers(buffers, size_bytes=bytes_of(piece_count=1))
+    offsets = [0]  # where each piece begins in the file, and finally where the last one ends
     with open(file.fileno(), "wb", closefd=False) as writer:
-        for piece_number, views in enumerate(regroup_buffers(buffers, bytes_of(1))):
+        for piece_number, views in enumerate(uncompressed_pieces):
             frame = compressor.compress(b"".join(views))
             writer.write(add_checksum(frame, key=_piece_identity(part, piece_number)))
             offsets.append(writer.tell())
@@ -184,7 +185,8 @@ class PartReader:
 
     def _read_range(self, offset: int, size_bytes: int) -> bytes:
         """Read bytes from the file. The range may come from a damaged table, so it is checked."""
-        is_plausible = 0 <= offset <= self._file_bytes and 0 <= size_bytes <= bytes_of(2)
+        max_bytes = bytes_of(piece_count=2)  # Compression may enlarge a piece, but never this much.
+        is_plausible = 0 <= offset <= self._file_bytes and 0 <= size_bytes <= max_bytes
         if not is_plausible:
             raise DamagedFile(f"{self._part.name} is corrupt")
         return self._file.read_at(offset, size_bytes)
@@ -230,7 +232,8 @@ def sync(folders: CacheFolders, manifest: Manifest) -> None:
 def remove(folders: CacheFolders, manifest: Manifest) -> None:
     """Delete the files of a large value.
 
-    A file that cannot be deleted now, such as a mapped file on Windows, is left to a later sweep.
+    This stops at a file that cannot be deleted now, such as a mapped file on Windows. A later sweep
+    deletes what is left.
     """
     with suppress(OSError):
         for path in part_paths(folders, manifest):
@@ -246,7 +249,7 @@ def find_possible_orphans(folders: CacheFolders, ids_in_use: set[bytes]) -> dict
     orphans = {}
     for file_name in os.listdir(folders.files):
         try:
-            value_id = bytes.fromhex(file_name[: 2 * ID_BYTES])
+            value_id = bytes.fromhex(file_name[: 2 * ID_BYTES])  # A name begins with the id in hex.
         except ValueError:
             continue  # The cache did not create this file.
 

@@ -55,9 +55,9 @@ def _allocate_writable(size_bytes: int) -> bytearray | mmap.mmap:
 
 def _safe_getbuffer(buffer: BytesIO) -> memoryview:
     """Return a view like `BytesIO.getbuffer`, whose slices may safely stay in a traceback."""
-    # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
-    # together with a view of it, CPython 3.12.1 crashes, and 3.13 prints a BufferError. So all
-    # slices refer to an array, whose finalizer keeps the BytesIO reachable until they are gone.
+    # Wrap the view in a ctypes array, whose finalizer keeps the BytesIO reachable until all slices
+    # are gone. Otherwise the garbage collector could find the BytesIO and a view of it in an
+    # error's reference cycle, at which CPython 3.12.1 crashes, and 3.13 prints a BufferError.
     direct_view = buffer.getbuffer()
     array = (ctypes.c_char * len(direct_view)).from_buffer(direct_view)
     weakref.finalize(array, direct_view.release)

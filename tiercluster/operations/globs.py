@@ -36,6 +36,7 @@ class Pattern:
         """
         text = decode_text(encode_key(pattern))
         tokens = list(_TOKEN.finditer(text))
+        # A `[` is parsed as an ordinary character only if it neither begins a set nor is escaped.
         if any(token["char"] == "[" for token in tokens):
             raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")
 
@@ -92,13 +93,19 @@ def _translate_token(token: re.Match[str]) -> str:
     if token["any_char"]:
         return "."
 
-    # Each item of a set is a character or a range. A character may follow a backslash.
+    negation = token["negation"]
+    return f"[{negation}{_translate_set_items(token['set'])}]"
+
+
+def _translate_set_items(items: str) -> str:
+    """Translate the inside of a glob's brackets into regex ranges: ``xa-c`` gives ``x-xa-c``."""
     ranges = []
-    for first, last in re.findall(r"(\\.|.)(?:-(\\.|.))?", token["set"], re.DOTALL):
+    # Each item is a character or a range. A character may follow a backslash, which [-1] drops.
+    for first, last in re.findall(r"(\\.|.)(?:-(\\.|.))?", items, re.DOTALL):
         first_char = first[-1]
         last_char = last[-1] if last else first_char
         ranges.append(_translate_range(first_char, last_char))
-    return f"[{token['negation']}{''.join(ranges)}]"
+    return "".join(ranges)
 
 
 def _translate_range(first: str, last: str) -> str:

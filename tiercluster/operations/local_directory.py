@@ -249,13 +249,15 @@ class LocalDirectory:
             if os.path.samestat(link.stat(), status):
                 return LocalDirectory(self.parent, path=link)
 
-        for folder in reversed(self.name.parents):
+        # Fall back to the ordinary path, which is safe only if no other user can swap an ancestor.
+        ordinary_path = self.name
+        for folder in reversed(ordinary_path.parents):
             if lets_others_replace(folder.lstat()) or folder.is_symlink():
                 raise Unavailable(
                     f"other users can replace the contents of {folder}: run `chmod +t {folder}` "
                     "if it is yours, or choose another directory"
                 )
-        self._check_private(self.name.lstat())
+        self._check_private(ordinary_path.lstat())
         return LocalDirectory(self.parent)
 
     def _check_private(self, status: os.stat_result) -> None:

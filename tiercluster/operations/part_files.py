@@ -132,6 +132,7 @@ class PartFile:
     def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
         """Map the file's data into memory, and verify its checksums unless that was just done.
 
+        A verification is reused for VERIFIED_S, if the file is unchanged and still in memory.
         The view stays valid when the file is closed or unlinked, and holds no descriptor.
 
         Args:
@@ -145,7 +146,8 @@ class PartFile:
         if status.st_size != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
 
-        # A stamp (inode, size and timestamps) changes whenever the file is written.
+        # Look up any earlier verification by the file's stamp: its inode, size and timestamps.
+        # Touching the file changes the stamp, so the outcome is saved below under the new one.
         old_stamp = stamp_of(status)
         trusted_until = _verified_until.get((self._part, old_stamp)) or _EXPIRED
         new_stamp = self._take_reliable_stamp(status, touches=touches)

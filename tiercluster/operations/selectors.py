@@ -100,7 +100,10 @@ class Selection:
         return compile_glob(self.glob, self.separators)
 
     def counts(self, key: bytes) -> bool:
-        """Return whether to count a deleted key. Clearing everything counts no internal keys."""
+        """Return whether a deleted key is included in the number that is reported to the user.
+
+        A delete of all namespaces also removes internal keys, which are left out of that number.
+        """
         return bool(self.prefix) or not is_internal(key)
 
 
@@ -146,7 +149,9 @@ def selection_of(selector: bytes) -> Selection:
     for size in selector[1:_HEAD_BYTES]:
         fields.append(decode_text(selector[offset : offset + size]))
         offset += size
-    return Selection(selector[offset:], *fields)
+
+    prefix = selector[offset:]
+    return Selection(prefix, *fields)  # A truncated selector has fewer than the three fields.
 
 
 def prefix_of(selector: bytes) -> bytes:

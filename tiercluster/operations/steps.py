@@ -116,12 +116,13 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
     try:
         step = next(procedure)
         while True:
+            # Apply the deadline to the step, or lift it if the step moves a large value.
             if isinstance(step, Operation):
                 if step.is_transfer:
                     until = inf
                 elif until is not None:
                     step.until = min(step.until, until)
-            elif isinstance(step, FileWork):  # This also belongs to a transfer.
+            elif isinstance(step, FileWork):  # Only large values are kept in files.
                 until = inf
 
             try:
@@ -160,6 +161,9 @@ def run(
 ) -> T:
     """Drive a generator of I/O steps in this thread, and return its result.
 
+    A caller can perform one type of step itself: it passes ``stops_at``, gets such a step instead
+    of the result, and calls this again with a ``resume`` that hands over the step's outcome.
+
     Args:
         procedure: The generator.
         carry_out: Performs one step. Its result is sent into the generator, or its error thrown in.
@@ -182,10 +186,15 @@ def run(
         if inspect.getgeneratorstate(procedure) == inspect.GEN_CLOSED:
             raise  # The procedure itself has raised the error.
 
-        # A signal handler has raised the error between two steps. Throw it into the procedure,
-        # whose cleanup may need further steps.
-        return run(procedure, carry_out, resume=methodcaller("throw", error), stops_at=stops_at)
-    return cast(T, step)
+        # The error came from outside, as a KeyboardInterrupt between two steps does. Throw it into
+        # the procedure and keep running, because the procedure's cleanup may need further steps.
+        return run(procedure, carry_out, resume=_resume_by_throwing(error), stops_at=stops_at)
+    return cast(T, step)  # The loop has stopped at a step of the type `stops_at`.
+
+
+def _resume_by_throwing(error: BaseException) -> Resume:
+    """Return a function that continues a generator by raising ``error`` inside it."""
+    return methodcaller("throw", error)
 
 
 async def run_async(
