@@ -27,7 +27,8 @@ WAIT_SHARE = 1 / 4
 MAX_WAIT_S = 0.75
 # A reservation whose write has not arrived ends after UNUSED_S in which no large body has been
 # arriving, as it may be queued behind those. At the latest it ends after MAX_UNUSED_S.
-UNUSED_S = 3.0
+# UNUSED_S is short, because its client may have died, and all other large writes wait meanwhile.
+UNUSED_S = 0.4
 MAX_UNUSED_S = 30.0
 MAX_WAITING = 10_000  # requests for room; further ones are told at once to ask again
 POLL_S = 0.005  # between two looks at the reservations, while requests wait for room

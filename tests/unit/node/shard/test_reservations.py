@@ -66,6 +66,7 @@ def test_a_client_is_told_to_ask_again_well_before_its_timeout() -> None:
     world.ask(4, timeout_s=0.4)
     world.tick(0.0)
     assert world.tick(0.11) == [(4, Status.SHED)]
+    world.reservations.note_arriving(MAX_WAIT_S)  # so that the first two keep their room
     assert world.tick(MAX_WAIT_S) == [(3, Status.SHED)]
 
 
@@ -82,8 +83,9 @@ def test_room_is_kept_while_its_write_may_be_queued_behind_others() -> None:
     world.ask(1, 2)
     world.tick(0.0)
     world.ask(3)
-    world.reservations.note_arriving(UNUSED_S - 1)
-    assert world.tick(UNUSED_S) == [(3, Status.SHED)]
+    world.reservations.note_arriving(MAX_WAIT_S - UNUSED_S / 2)
+    assert MAX_WAIT_S > UNUSED_S
+    assert world.tick(MAX_WAIT_S) == [(3, Status.SHED)]
 
 
 def test_a_repeated_request_reserves_no_more_room() -> None:
