@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -238,3 +239,16 @@ def test_a_file_system_that_others_have_filled_fails_no_call(place: Path) -> Non
         filler.unlink()
         assert cache.set("large", array(9))
         assert numpy.array_equal(cache.get("large"), array(9))
+
+
+def test_large_bytes_are_read_without_a_second_copy(tmp_path: Path) -> None:
+    size_bytes = 16 * 2**20
+    with tiercluster.local(tmp_path / "cache") as cache:
+        cache.set("blob", os.urandom(size_bytes))
+        tracemalloc.start()
+        try:
+            assert len(cache.get("blob")) == size_bytes
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 1.3 * size_bytes

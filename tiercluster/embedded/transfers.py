@@ -258,8 +258,11 @@ class FileDownload(Download):
             self._current_part_number = part_number
             reader = yield from self._get_reader(part_number)
 
-            read_piece = partial(_read_piece, reader, part_offset, into, buffer_offset)
-            yield from self._run_file_read(FileWork(read_piece))
+            piece = into[buffer_offset : buffer_offset + bytes_of(1)]
+            yield from self._run_file_read(FileWork(partial(reader.read_piece, part_offset, piece)))
+            # Our caller still refers to that step. While a view exists, `fill_new_buffer` would
+            # have to copy the whole value.
+            piece.release()
 
     def _get_reader(self, part_number: int) -> Procedure[PartReader]:
         """Return the reader of one part, opening its file if it is not open yet."""
@@ -295,8 +298,3 @@ class FileDownload(Download):
             entries.warn_of_unreadable_value(f"its file cannot be read: {error.strerror}")
             raise PartGone(GONE_MESSAGE) from None
         return content
-
-
-def _read_piece(reader: PartReader, part_offset: int, into: memoryview, buffer_offset: int) -> None:
-    """Read one piece of a part into its place in a larger buffer."""
-    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + bytes_of(1)])

@@ -29,6 +29,8 @@ MAX_JOINED_CHARS: Final = 64  # Strings that are longer on average gain nothing 
 MAX_WHOLE_ITEMS: Final = 2**18  # A longer list of numbers or strings is encoded in pieces.
 PIECE_ITEMS: Final = 2**15
 POINTER_BYTES: Final = 8  # the memory that a list needs for each item
+NUMBER_BYTES: Final = 32  # of an int or a float object
+EMPTY_STRING_BYTES: Final = 56
 
 # The format codes of `struct`, narrowest first.
 _FORMAT_CODES: dict[type, str] = {int: "BbHhiq", float: "d"}
@@ -243,6 +245,11 @@ def pack_numbers(numbers: list[Any]) -> PackedNumbers | None:
 
 def _pack_numbers_lazily(numbers: list[Any]) -> PackedNumbers | None:
     """Like `pack_numbers`, but save memory by packing each piece only when it is written."""
+    # The caller may change its list before the last piece is written, for example after starting
+    # an async call. Numbers are immutable, so a copy of the list alone preserves the value.
+    require_memory(POINTER_BYTES * len(numbers))
+    numbers = numbers.copy()
+
     # The format that fits the extremes fits every integer. Floats have only one format.
     samples = [min(numbers), max(numbers)] if type(numbers[0]) is int else numbers[:1]
     packed_samples = pack_numbers(samples)
@@ -272,6 +279,7 @@ def unpack_numbers(format_code: Any, data: Any) -> list[Any]:
     if leftover_bytes:
         raise ValueError("some numbers are cut off")
 
+    require_memory(count * (2 * POINTER_BYTES + NUMBER_BYTES))  # they pass through a tuple
     return list(struct.unpack(f"<{count}{format_code}", data))
 
 
@@ -318,4 +326,5 @@ def _join_strings_lazily(strings: list[str]) -> LongString | None:
 def split_strings(joined: Any) -> list[str]:
     """Reverse `join_strings`, raising ValueError for anything but a string."""
     text: str = require_type(str, joined)
+    require_memory(len(text) + text.count("\0") * (POINTER_BYTES + EMPTY_STRING_BYTES))
     return text.split("\0")

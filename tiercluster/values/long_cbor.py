@@ -31,6 +31,8 @@ from .pieces import PIECE_BYTES, Deferred, Piece
 MAX_WHOLE_BYTES: Final = MAX_VALUE_BYTES
 MAX_BATCH_BYTES: Final = 2 * PIECE_BYTES
 MAX_SEARCHED_ITEMS: Final = 32  # see `_has_long_string`
+MAX_SEARCHED_DEPTH: Final = 4  # likewise
+_CONTAINERS = frozenset({dict, list, tuple, cbor2.CBORTag})
 _MAX_BATCH_GROWTH = 8  # the factor by which a batch may have more items than the one before
 _SET_TAG = 258
 _INVALID_FIRST_BYTE = 0xFF  # the "break" code, with which no CBOR can begin
@@ -237,8 +239,8 @@ def _next_batch_size(batch_size: int, encoded_bytes: int) -> int:
     return max(min(estimate, _MAX_BATCH_GROWTH * batch_size), 1)
 
 
-def _has_long_string(plain: Any) -> bool:
-    """Return whether the data is a long string, or a small container that directly holds one.
+def _has_long_string(plain: Any, depth: int = MAX_SEARCHED_DEPTH) -> bool:
+    """Return whether the data is a long string, or holds one within a few small containers.
 
     cbor2 copies a string twice before it writes any of it. Only a string that makes up much of a
     value matters, and searching the whole value would slow down all others.
@@ -258,7 +260,12 @@ def _has_long_string(plain: Any) -> bool:
         return False
 
     # Unlike `len`, `length_hint` accepts numbers and None, for which it returns 0.
-    return max(map(length_hint, items)) > MAX_WHOLE_BYTES
+    if max(map(length_hint, items)) > MAX_WHOLE_BYTES:
+        return True
+
+    if depth == 1 or _CONTAINERS.isdisjoint(map(type, items)):
+        return False
+    return any(_has_long_string(item, depth - 1) for item in items if type(item) in _CONTAINERS)
 
 
 def _encode_text_lazily(text: str) -> LongString:

@@ -51,6 +51,7 @@ from tiercluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
 from .allowed import checked_keys, checked_text, require_type
+from .headroom import MIN_CHECKED_BYTES, ShortOfMemory, require_memory
 from .keys import Key, encode_key
 from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .long_cbor import MAX_WHOLE_BYTES, ConsumingReader
@@ -467,6 +468,14 @@ def _check_custom_serializer(serializer: object) -> None:
             raise TypeError("a serializer must be a name or an object with dumps and loads")
 
 
+def _require_memory_to_decode(size_bytes: int) -> None:
+    """Raise `SerializationError` if decoding a large value would get this process killed."""
+    try:
+        require_memory(size_bytes)
+    except ShortOfMemory as error:
+        raise SerializationError(f"the stored value cannot be loaded: {error}") from error
+
+
 def _describe_encoding(flags: int) -> str:
     """Return the name by which users know the serializer that wrote a value with these flags."""
     if flags == RAW:
@@ -622,9 +631,12 @@ class ValueCodec:
             SerializationError: The bytes do not match the flags, or need a serializer that this
                 client does not have.
         """
-        # Only CBOR and values with arrays can be decoded from any buffer. The rest need bytes.
-        if type(data) is not bytes and flags not in IN_SECTIONS and flags != Encoding.CBOR:
-            data = bytes(data)
+        # Arrays stay in the buffer that they came in. Any other value is copied out of it.
+        if type(data) is not bytes and flags not in IN_SECTIONS:
+            if len(data) >= MIN_CHECKED_BYTES:
+                _require_memory_to_decode(len(data))
+            if flags != Encoding.CBOR:  # only CBOR can be decoded from any buffer
+                data = bytes(data)
 
         if flags == RAW and RAW in self._readers:
             return data

@@ -133,3 +133,39 @@ def test_a_pickle_stops_growing_at_the_limit() -> None:
     assert pickling.dump(["small", np.ones(MIB)], check_for_losses=True).arrays
     with pytest.raises(headroom.ShortOfMemory):
         pickling.dump(long_texts(), check_for_losses=True)
+
+
+def test_a_long_list_of_numbers_is_stored_as_it_was_when_the_call_began() -> None:
+    numbers = [1.5] * (2 * columns.MAX_WHOLE_ITEMS + 2**20)
+    pieces, flags = CODEC.encode_buffers(numbers)
+    numbers[-1] = 2.5
+    assert CODEC.decode(joined(pieces), flags)[-1] == 1.5
+
+
+def test_a_nested_long_text_is_encoded_without_a_copy() -> None:
+    response = {"choices": [{"message": {"text": "x" * 32 * MIB}}]}
+    tracemalloc.start()
+    try:
+        CODEC.encode_buffers(response)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 8 * MIB
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        pytest.param(lambda: bytes(5 * MIB), id="bytes"),
+        pytest.param(lambda: "x" * 5 * MIB, id="text"),
+        pytest.param(lambda: [1] * 200_000, id="numbers"),
+        pytest.param(lambda: ["a"] * 200_000, id="words"),
+    ],
+)
+def test_a_value_whose_objects_do_not_fit_is_not_decoded(
+    make: Callable[[], Any], request: pytest.FixtureRequest
+) -> None:
+    data, flags = encode(make())
+    request.getfixturevalue("full_container")
+    with pytest.raises(SerializationError, match="memory limit of 512"):
+        CODEC.decode(memoryview(bytearray(data)), flags)
