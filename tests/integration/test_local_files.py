@@ -243,7 +243,7 @@ def test_a_file_system_that_others_have_filled_fails_no_call(place: Path) -> Non
 
 def test_large_bytes_are_read_without_a_second_copy(tmp_path: Path) -> None:
     size_bytes = 16 * 2**20
-    with tiercluster.local(tmp_path / "cache") as cache:
+    with local(tmp_path) as cache:
         cache.set("blob", os.urandom(size_bytes))
         tracemalloc.start()
         try:
