@@ -95,12 +95,12 @@ def _is_validation_error(error: Exception) -> bool:
     if not isinstance(error, TypeError | ValueError):
         return False
 
-    innermost: Any = error.__traceback__
-    while innermost.tb_next:
-        innermost = innermost.tb_next
+    last_entry: Any = error.__traceback__
+    while last_entry.tb_next:
+        last_entry = last_entry.tb_next
 
-    frame = innermost.tb_frame
-    last_opcode = frame.f_code.co_code[innermost.tb_lasti]
+    frame = last_entry.tb_frame
+    last_opcode = frame.f_code.co_code[last_entry.tb_lasti]
     return last_opcode == dis.opmap["RAISE_VARARGS"] and is_ours(frame)
 
 
@@ -123,6 +123,7 @@ def with_bug_fallback(
         return (yield from intercepted(procedure, Compute, user_call.observe))
     except Exception as error:
         if not user_call.has_started and is_bug(error):
+            # The fallback would run the function, which the user may have forbidden.
             why = "its lookup has met a bug in tiercluster"
             switches.check_run_allowed(caveats.function, why)
         if not _should_tolerate(error):
@@ -130,7 +131,8 @@ def with_bug_fallback(
         caveats.add(_warning_about(error))
 
     # If the function has raised, its exception must reach the user, and it must not run again.
-    if user_call.has_started and user_call.result is None:
+    has_raised = user_call.has_started and user_call.result is None
+    if has_raised:
         raise FunctionFailed
     return (yield from fallback(user_call.result))
 
@@ -151,6 +153,7 @@ class _UserCall:
     result: Just | None = None
 
     def observe(self, step: Compute) -> Procedure[Any]:
+        """Pass a step on to be executed, and record its result if it calls the user's function."""
         if type(step) is not Compute:  # a subclass, for this library's own work on files
             return (yield step)
         self.has_started = True

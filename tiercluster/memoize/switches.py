@@ -34,7 +34,7 @@ def mode() -> str:
     if setting not in (ON, OFF, REFRESH, STRICT):
         raise ValueError(f"{VARIABLE} must be only, on, off, refresh or strict, not {setting!r}")
 
-    if setting == STRICT:  # see `is_strict`
+    if setting == STRICT:  # it caches like `ON`, and only changes which errors are raised
         setting = ON
     return _block_mode.get() or setting
 

@@ -77,16 +77,16 @@ class Advisories:
     def _library_versions(self, call: Call) -> list[Input]:
         """Return the versions of the libraries that a call's arguments and code refer to."""
         modules = call.modules
-        for reach in call.reaches:
-            modules = modules.union(reach.labels.modules)
+        for code in call.reaches:
+            modules = modules.union(code.labels.modules)
 
         # A library's ``__version__`` is known only once it is imported. So look the versions up
         # again whenever the number of loaded modules has changed.
-        memo_key = (modules, len(sys.modules))
-        versions = self._versions.get(memo_key)
+        cache_key = (modules, len(sys.modules))
+        versions = self._versions.get(cache_key)
         if versions is None:
             versions = _read_versions(modules)
-            self._versions.put(memo_key, versions)
+            self._versions.put(cache_key, versions)
         return versions
 
     def find_changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:

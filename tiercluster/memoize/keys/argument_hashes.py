@@ -65,13 +65,13 @@ class ArgumentHasher:
         self._seed_parameters = seed_parameters(undecorated) - settings.tracking.untracked
 
     def hash_arguments(
-        self, call: Call, reach: Reach | None
+        self, call: Call, function_code: Reach | None
     ) -> tuple[dict[Symbol, bytes], Mapping[Symbol, Any]]:
-        """Hash a call's arguments, and store the hashes and the resulting key prefix in the call.
+        """Hash a call's arguments, and fill in the call's key prefix and what the arguments hold.
 
         Args:
             call: The call to fill in.
-            reach: The function's code and variables. None if only the key prefix is wanted.
+            function_code: The function's code and variables. None if only the prefix is wanted.
 
         Returns:
             The hash of each argument, and the classes and functions that the arguments hold.
@@ -79,24 +79,24 @@ class ArgumentHasher:
         Raises:
             NoKey: An argument cannot be hashed exactly.
         """
-        description = self.new_description()
         call.arguments = self._settings.parameters.arguments(call.args, call.kwargs)
-        inputs: dict[Symbol, bytes] = {}
+        description = self.new_description()  # collects the code, paths and tensors in the values
+        digests: dict[Symbol, bytes] = {}
         mutable_arguments = []
         prefix_parts = []
 
         for argument in call.arguments:
-            fingerprint = self.fingerprint(argument, description, reach)
-            if fingerprint.hashing_error and reach is not None:
+            fingerprint = self.fingerprint(argument, description, function_code)
+            if fingerprint.hashing_error and function_code is not None:
                 raise self.no_key_error(argument, fingerprint.hashing_error)
-            inputs[argument_symbol(argument.name)] = fingerprint.digest
+            digests[argument_symbol(argument.name)] = fingerprint.digest
 
             if type(argument.value) not in PRIMITIVES:
                 mutable_arguments.append((argument, fingerprint))
                 if description.has_store:  # the argument holds a database client or the like
-                    description.has_store = False  # reset it for the next argument
                     self._warn_of_data_store(argument.name)
-            elif argument.value is None and reach is not None:
+                    description.has_store = False  # reset it for the next argument
+            elif argument.value is None and function_code is not None:
                 self._warn_if_seed(argument.name)  # ``seed=None`` asks for a new random result
 
             # `invalidate` finds results by their prefix, which must therefore be stable. So it
@@ -105,11 +105,10 @@ class ArgumentHasher:
                 prefix_parts.append((argument.slot, fingerprint.digest_without_caches))
 
         call.group = self.key_prefix(prefix_parts)
-        call.inputs = inputs
-        call.hashed = [mutable_arguments]
+        call.hashed = [mutable_arguments]  # to detect later if the function mutates them
         call.paths = description.paths
         call.has_tensors = description.has_tensors
-        return inputs, description.definitions
+        return digests, description.definitions
 
     def key_prefix(self, parts: Sequence[object]) -> str:
         """Return the function's name and a hash of ``parts``, as in "shop.price:{3f...}"."""
@@ -123,22 +122,22 @@ class ArgumentHasher:
         return description
 
     def fingerprint(
-        self, argument: Argument, description: Description, reach: Reach | None = None
+        self, argument: Argument, description: Description, function_code: Reach | None = None
     ) -> Fingerprint:
-        """Hash one argument, and collect the code and paths in it in ``description``.
+        """Hash one argument.
 
         Args:
             argument: The argument.
-            description: The object that does the hashing.
-            reach: The function's code and variables, if unhashable defaults should be reported.
+            description: Does the hashing, and collects the code and file paths that it finds.
+            function_code: The function's code and variables, to warn about an unhashable default.
 
         Raises:
             NoKey: The argument cannot be hashed.
         """
         value = argument.value
-        if type(value) is ClassOf:
-            digest = digest_of(description.describe_any_class(value.kind))
-            return Fingerprint(digest, digest)
+        if type(value) is ClassOf:  # ``self`` is ignored, so only its class is hashed
+            class_digest = digest_of(description.describe_any_class(value.kind))
+            return Fingerprint(class_digest, class_digest)
 
         earlier_path_count = len(description.paths)
         try:
@@ -149,19 +148,19 @@ class ArgumentHasher:
 
             # An unhashable default is tolerated. What can be hashed of it is already in the key,
             # together with the function's code.
-            if reach is not None:
-                self._report_unhashable_default(argument, reach, error)
+            if function_code is not None:
+                self._report_unhashable_default(argument, function_code, error)
             return _NO_FINGERPRINT
         finally:
+            # A file that the function only appends to is no input, so drop this argument's paths.
             if argument.name in self._log_parameters:
-                # The function only appends to these files, so they are not inputs.
                 del description.paths[earlier_path_count:]
 
     def _report_unhashable_default(
-        self, argument: Argument, reach: Reach, error: TypeError
+        self, argument: Argument, function_code: Reach, error: TypeError
     ) -> None:
         """Warn if a call uses a default that the key covers only in part, or refuse the call."""
-        warning = reach.warnings.unhashable_defaults.get(argument.name)
+        warning = function_code.warnings.unhashable_defaults.get(argument.name)
         if warning is None:
             return
 
@@ -239,17 +238,19 @@ class ArgumentHasher:
         Raises:
             ChangedArgument: An argument is no longer as the key describes it.
         """
-        arguments = [argument for hashed in call.hashed for argument in self._rehash(call, hashed)]
+        arguments: list[_RehashedArgument] = []
+        for hashed_together in call.hashed:
+            arguments += self._rehash(call, hashed_together)
         if not arguments:
             return
 
         code = getattr(innermost(self._settings.function), "__code__", None)
         assigned_attributes = analyze(code).assigned if code else ()
-        advice_by_name = {
-            name: advice_for_change(before, after)
-            for name, before, after in arguments
-            if is_mutated(before, after, assigned_attributes)
-        }
+
+        advice_by_name = {}
+        for name, before, after in arguments:
+            if is_mutated(before, after, assigned_attributes):
+                advice_by_name[name] = advice_for_change(before, after)
         if advice_by_name:
             raise self._report_changed(advice_by_name)
 
@@ -260,9 +261,10 @@ class ArgumentHasher:
         call.loads = [load for argument in arguments for load in lazy_loads_in(argument.after)]
 
     def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
-        """Yield each argument's name with its fingerprints from before and after the run.
+        """Yield each argument's name with its hashes from before and after the run.
 
         Default values are skipped, because they are checked with the function's code and globals.
+        Afterwards, add the modules that define the arguments' objects to ``call.modules``.
         """
         description = self.new_description()
         for argument, before in hashed:

@@ -64,7 +64,8 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
     Raises:
         TypeError: The class is missing.
     """
-    owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
+    qualified_name = getattr(cached, "__qualname__", "")  # such as "Model.load"
+    owner, _, name = qualified_name.rpartition(".")
     if not owner:  # a top-level function
         return
 
@@ -86,6 +87,7 @@ def _is_class_method(cached: Any, owner: str, name: str) -> bool:
     if owner.endswith("<locals>"):  # it is defined in a function, not in a class
         return False
 
+    # Look the function up in its class, without triggering descriptors such as `classmethod`.
     member: Any = sys.modules.get(cached.__module__)
     for attribute in (*owner.split("."), name):
         member = inspect.getattr_static(member, attribute, None)
@@ -117,20 +119,22 @@ class Parameters:
         self._ignored = ignored
 
         # The signature of the outermost decorator's wrapper, to which calls are matched.
-        self._outer = signature_of(function, follow_wrapped=False)
-        self._parameters = list(self._outer.parameters.values())
-        self._slots = [_slot_of(parameter, i) for i, parameter in enumerate(self._parameters)]
+        self._wrapper_signature = signature_of(function, follow_wrapped=False)
+        self._parameters = list(self._wrapper_signature.parameters.values())
+        self._argument_ids = [
+            _slot_of(parameter, i) for i, parameter in enumerate(self._parameters)
+        ]
         self._names = [parameter.name for parameter in self._parameters]
         self._defaults = [parameter.default for parameter in self._parameters]
         self._are_all_positional = all(each.kind in _POSITIONAL for each in self._parameters)
 
         # The signature of the function inside all decorators.
-        self._inner = signature_of(function, follow_wrapped=True)
-        inner_parameters = self._inner.parameters.values()
-        self._inner_names = [each.name for each in inner_parameters if each.kind in _POSITIONAL]
+        self._wrapped_signature = signature_of(function, follow_wrapped=True)
+        inner_parameters = self._wrapped_signature.parameters.values()
+        self._wrapped_names = [each.name for each in inner_parameters if each.kind in _POSITIONAL]
         self._are_args_shifted = _has_shifting_wrapper(function)
 
-        self.names = {*self._outer.parameters, *self._inner.parameters}
+        self.names = {*self._wrapper_signature.parameters, *self._wrapped_signature.parameters}
         unknown_names = set(ignored) - self.names
         takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in inner_parameters)
         if unknown_names and not takes_any_keyword:
@@ -150,7 +154,7 @@ class Parameters:
         # Binding is slow, and is not needed if each parameter is passed by position.
         if not kwargs and self._are_all_positional and len(args) == len(self._parameters):
             # Hot path: most cache hits come here, so this loop runs in C.
-            arguments = list(map(Argument, self._slots, self._names, args, self._defaults))
+            arguments = list(map(Argument, self._argument_ids, self._names, args, self._defaults))
         else:
             arguments = self._bind_arguments(args, kwargs)
 
@@ -160,23 +164,30 @@ class Parameters:
 
     def _bind_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
         """Match a call to the signature, with one result for each item of *args and **kwargs."""
-        values = _bind_with_defaults(self._outer, args, kwargs)
+        values = _bind_with_defaults(self._wrapper_signature, args, kwargs)
+
         arguments: list[Argument] = []
         for position, parameter in enumerate(self._parameters):
             name = parameter.name
             value = values[name]
+
             if parameter.kind not in VARIADIC:
-                arguments.append(Argument(self._slots[position], name, value, parameter.default))
-            elif name in self._ignored and self._outer == self._inner:
-                # ``ignore=["kwargs"]`` drops the function's own ``**kwargs``, but not those
-                # of a decorator's wrapper with another signature, which hold the real arguments.
+                argument_id = self._argument_ids[position]
+                arguments.append(Argument(argument_id, name, value, parameter.default))
                 continue
-            elif parameter.kind is Parameter.VAR_KEYWORD:
+
+            # The user may ignore ``*args`` or ``**kwargs`` as a whole. That does not apply to a
+            # decorator's ``wrapper(*args, **kwargs)``, where they hold all of the real arguments.
+            if name in self._ignored and self._wrapper_signature == self._wrapped_signature:
+                continue
+
+            if parameter.kind is Parameter.VAR_KEYWORD:
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
-                # If a wrapper passes ``*args`` on unchanged, the inner signature gives their names.
-                is_matched = not self._are_args_shifted and fits(self._inner, args, kwargs)
-                arguments += self._expand_star_args(name, value, position, is_matched)
+                is_passed_on_unchanged = not self._are_args_shifted and fits(
+                    self._wrapped_signature, args, kwargs
+                )
+                arguments += self._expand_star_args(name, value, position, is_passed_on_unchanged)
         return arguments
 
     def _expand_star_args(
@@ -190,8 +201,8 @@ class Parameters:
         arguments = []
         for index, value in enumerate(values):
             position = first_position + index
-            if is_matched and position < len(self._inner_names):
-                name = self._inner_names[position]
+            if is_matched and position < len(self._wrapped_names):
+                name = self._wrapped_names[position]
             else:
                 name = f"{parameter_name}[{index}]"
             arguments.append(Argument(position, name, value, is_matched=is_matched))
@@ -211,9 +222,9 @@ class Parameters:
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return all arguments by parameter name, including the ignored ones."""
         inner_arguments = {}
-        if fits(self._inner, args, kwargs):
-            inner_arguments = _bind_with_defaults(self._inner, args, kwargs)
-        return inner_arguments | _bind_with_defaults(self._outer, args, kwargs)
+        if fits(self._wrapped_signature, args, kwargs):
+            inner_arguments = _bind_with_defaults(self._wrapped_signature, args, kwargs)
+        return inner_arguments | _bind_with_defaults(self._wrapper_signature, args, kwargs)
 
 
 def _slot_of(parameter: Parameter, position: int) -> int | str:
@@ -248,11 +259,12 @@ def seed_parameters(function: Any) -> frozenset[str]:
         return frozenset()
 
     events = analyze(function.__code__).events
-    uses = [event.action for event in events if isinstance(event.action, Use)]
+    names_in_order = [event.action for event in events if isinstance(event.action, Use)]
 
     # In the bytecode of a call, the first argument is loaded right after the function.
     seeds = set()
-    for callee, argument in pairwise(uses):
+    for callee, argument in pairwise(names_in_order):
+        # ``path`` holds the attributes after a name: ("random", "seed") for ``np.random.seed``.
         callee_name = callee.path[-1] if callee.path else callee.name
         is_local_variable = not argument.is_global and not argument.path
         if callee_name in _SEEDED_CALLS and is_local_variable:

@@ -147,21 +147,26 @@ class Call:
         self.checked_at = monotonic()
 
     def including(self, items: Sequence[Call]) -> Call:
-        """Return a copy that also has the arguments, code and files of these items of a batch."""
+        """Return a copy of this batched call that also covers the inputs of some of its items.
+
+        In ``embed(texts, model)``, this call stands for ``model``, and each of ``items`` for one
+        text. An item's ``arguments`` are its text, followed by the arguments of this call.
+        """
         calls = [self, *items]
         combined = copy(self)
 
-        # An item's first argument is the item itself. Its other arguments are those of this call.
+        # The arguments, and the hashes by which a mutation of them is detected.
         item_arguments = [item.arguments[0] for item in items if item.arguments]
         combined.arguments = [*self.arguments, *item_arguments]
-        combined.hashed = [hashed for call in calls for hashed in call.hashed]
+        combined.hashed = [hashes for call in calls for hashes in call.hashed]
 
-        all_reaches = [reach for call in calls for reach in call.reaches]
-        combined.reaches = list(dict.fromkeys(all_reaches))  # without duplicates
+        # The code and variables, without duplicates.
+        all_code = [code for call in calls for code in call.reaches]
+        combined.reaches = list(dict.fromkeys(all_code))
 
+        # The file paths, those that do not exist, and the earliest hash of each file.
         combined.paths = [path for call in calls for path in call.paths]
         combined.absent = [path for call in calls for path in call.absent]
-        # If a file was hashed more than once, keep the earliest hash.
         combined.files = {
             path: digest for call in reversed(calls) for path, digest in call.files.items()
         }

@@ -20,14 +20,14 @@ def collect_call_strings(
 
     Args:
         function: The user's function.
-        call: The call. Its ``reaches`` hold the code and the variables that it refers to.
+        call: The call.
         extra_values: Further values to search, such as the items of a batch.
     """
-    reaches = call.reaches
-    code_strings = {text for reach in reaches for text in reach.files.strings}
+    keyed_code = call.reaches  # the code and variables that the call refers to
+    code_strings = {text for code in keyed_code for text in code.files.strings}
 
     # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
-    directories = {path for reach in reaches for path in reach.files.module_directories}
+    directories = {path for code in keyed_code for path in code.files.module_directories}
     for package in code_strings & sys.modules.keys():
         directories.update(directories_of(package))
 
@@ -38,15 +38,15 @@ def collect_call_strings(
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        codes=[helper.__code__ for reach in reaches for helper in reach.definitions.functions],
-        libraries={name for reach in reaches for name in reach.names.identifiers},
-        identifiers={name for reach in reaches for name in reach.names.read},
+        codes=[helper.__code__ for code in keyed_code for helper in code.definitions.functions],
+        libraries={name for code in keyed_code for name in code.names.identifiers},
+        identifiers={name for code in keyed_code for name in code.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
         # From the variables that the code reads:
-        variable_values=[getter() for reach in reaches for getter in reach.files.getters],
-        variable_paths={path for reach in reaches for path in reach.files.paths},
-        variable_strings={string for reach in reaches for string in reach.files.variable_strings},
+        variable_values=[getter() for code in keyed_code for getter in code.files.getters],
+        variable_paths={path for code in keyed_code for path in code.files.paths},
+        variable_strings={string for code in keyed_code for string in code.files.variable_strings},
         # From the arguments:
         arguments={argument.name: argument.value for argument in call.arguments},
         argument_values=passed_values,

@@ -1,4 +1,7 @@
-"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid."""
+"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid.
+
+A `Reach` holds the code and variables that one function or class can get to by name.
+"""
 
 from __future__ import annotations
 
@@ -67,19 +70,21 @@ class CodeHasher:
         """Find and hash the code and variables that the function refers to."""
         settings = self._settings
         # Only loaded modules can be hashed, so first run the imports that every call would run.
-        failed_imports = import_ahead(settings.function, settings.tracking.is_untracked)
-        settings.caveats.add(*failed_imports)
+        import_warnings = import_ahead(settings.function, settings.tracking.is_untracked)
+        settings.caveats.add(*import_warnings)
 
         try:
-            reach = reach_of(settings.function, settings.tracking, settings.checkout)
+            dependencies = reach_of(settings.function, settings.tracking, settings.checkout)
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
-        self._report_warnings(reach)
+        self._report_warnings(dependencies)
 
         # The function may have been edited, which outdates what was derived from its old code.
         settings.reload_parameters()
         self._indexed_variables = None
-        return CodeVersion(reach, version_of(digest_of([reach.digest, settings.option_digests])))
+
+        digest = digest_of([dependencies.digest, settings.option_digests])
+        return CodeVersion(dependencies, version_of(digest))
 
     def _report_warnings(self, reach: Reach) -> None:
         warnings = self._settings.filter_warnings(reach.warnings.general)
@@ -92,12 +97,12 @@ class CodeHasher:
 
     # --- what the arguments add -----------------------------------------------------------------
 
-    def hash_selected_parts(self, call: Call, reach: Reach) -> SelectedInputs:
+    def hash_selected_parts(self, call: Call, function_code: Reach) -> SelectedInputs:
         """Hash the parts of variables that the arguments select, such as ``RATES[country]``."""
         # The hashes of earlier calls can be reused until the function's code or variables change.
         variables = self._indexed_variables
-        if variables is None or variables.reach is not reach:
-            variables = self._indexed_variables = IndexedVariables(reach)
+        if variables is None or variables.reach is not function_code:
+            variables = self._indexed_variables = IndexedVariables(function_code)
 
         # In ``def f(a, /, **kwargs)``, two arguments may be called "a". Reversing keeps the first.
         arguments = {argument.name: argument.value for argument in reversed(call.arguments)}
@@ -106,93 +111,107 @@ class CodeHasher:
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
-        for selected_reach in selected.reaches:
-            if selected_reach.warnings.general:
-                self._report_warnings(selected_reach)
+        for part in selected.reaches:
+            if part.warnings.general:
+                self._report_warnings(part)
         return selected
 
     def hash_definitions(
         self,
         definitions: Mapping[Symbol, Any],
-        reaches: Sequence[Reach],
+        code_so_far: Sequence[Reach],
         batch_cache: dict[int, Reach],
     ) -> HashedDefinitions:
         """Hash the code of the classes and functions that were passed in a call's arguments.
 
         Args:
             definitions: The classes and functions.
-            reaches: The code and variables that the key covers so far.
-            batch_cache: Lets the items of a batch share the work, by the id of each definition.
+            code_so_far: The code and variables that the key already covers.
+            batch_cache: The code found for each definition, by its id. New entries are added, so
+                that the items of a batch can share the work.
+
+        Returns:
+            ``code_so_far`` followed by the code of the definitions, and a hash for each definition.
         """
-        ordered = sorted(definitions.items())
-        all_reaches = list(reaches)
-        for _, definition in ordered:
+        sorted_definitions = sorted(definitions.items())
+
+        all_code = list(code_so_far)
+        for _, definition in sorted_definitions:
             if id(definition) not in batch_cache:
-                batch_cache[id(definition)] = self._reach_of_argument(definition, all_reaches)
-            all_reaches.append(batch_cache[id(definition)])
+                batch_cache[id(definition)] = self._reach_of_argument(definition, all_code)
+            all_code.append(batch_cache[id(definition)])
 
         digests = {}
-        for symbol, definition in ordered:
+        for symbol, definition in sorted_definitions:
             # After a class is redefined, ``isinstance(old_object, Order)`` is False, although both
             # classes have the same code. So also hash where else this very class object is used.
-            uses = [reach.definitions.class_labels.get(id(definition)) for reach in all_reaches]
+            uses = [code.definitions.class_labels.get(id(definition)) for code in all_code]
             code_digest = batch_cache[id(definition)].digest
             digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, uses])
-        return all_reaches, digests
+        return all_code, digests
 
-    def _reach_of_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
+    def _reach_of_argument(self, definition: Any, code_so_far: Sequence[Reach]) -> Reach:
         """Hash a class or function in an argument, or reuse an earlier result that is still valid.
 
         Args:
             definition: The class or function.
-            others: The code and variables in the key so far, beginning with the cached function's.
+            code_so_far: The code and variables in the key, beginning with the cached function's.
         """
-        # The definition's docstring matters only if the cached function reads docstrings.
-        introspected = frozenset(others[0].names.possible_attributes.intersection(INTROSPECTED))
+        # An attribute such as ``__doc__`` is hashed only if the cached function may read it.
+        attributes_read = code_so_far[0].names.possible_attributes
+        introspected = frozenset(attributes_read.intersection(INTROSPECTED))
 
-        # Avoid hashing the large packages again that the rest of the key already covers.
-        sibling = _with_most_summaries(others)
+        # Large packages that are already in the key need not be hashed again.
+        known_packages = _with_most_summaries(code_so_far)
 
         # The work for one key is limited. Round the work so far to all or nothing, because the
         # exact amount differs from call to call, and would keep them from sharing a result.
-        is_budget_spent = sum(reach.work for reach in others) > MAX_TOTAL_WORK
+        is_budget_spent = sum(code.work for code in code_so_far) > MAX_TOTAL_WORK
         earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
 
         # The id is safe to use as a key, because a cached result keeps its definition alive.
         cache_key = (id(definition), introspected, earlier_work)
         cached = self._other_reaches.get(cache_key)
-        if cached is not None and cached.origin.sibling is sibling and cached.is_current():
+        if cached is not None and cached.origin.sibling is known_packages and cached.is_current():
             return cached
 
-        reach = self._hash_argument_code(definition, introspected, sibling, earlier_work)
+        hashed = self._hash_argument_code(definition, introspected, known_packages, earlier_work)
         is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
         if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
-            self._other_reaches.put(cache_key, reach)
-        return reach
+            self._other_reaches.put(cache_key, hashed)
+        return hashed
 
     def _hash_argument_code(
         self,
         definition: Any,
         introspected: frozenset[str],
-        sibling: Reach | None,
+        known_packages: Reach | None,
         earlier_work: int,
     ) -> Reach:
-        """Find and hash the code and variables that a definition in an argument refers to."""
+        """Find and hash the code and variables that a class or function in an argument refers to.
+
+        Args:
+            definition: The class or function.
+            introspected: The attributes, such as ``__doc__``, that are to be hashed as well.
+            known_packages: Other code in the key, whose hashes of large packages can be reused.
+            earlier_work: How much of the limit on the work for one key is already used up.
+        """
         settings = self._settings
+        options = settings.tracking._replace(depends_on=None, introspected=introspected)
         try:
-            reach = reach_of(
+            dependencies = reach_of(
                 definition,
-                settings.tracking._replace(depends_on=None, introspected=introspected),
+                options,
                 settings.checkout,
                 is_argument=True,
-                sibling=sibling,
+                sibling=known_packages,
                 earlier_work=earlier_work,
             )
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
-        self._report_warnings(reach)
-        return reach
+        self._report_warnings(dependencies)
+        return dependencies
 
     # --- code outside the key, such as plugins --------------------------------------------------
 
@@ -220,42 +239,38 @@ class CodeHasher:
             # The source file covers a function's code, but not the values that the function holds.
             value = (value, value.__defaults__, value.__kwdefaults__, closure_of(value))
 
-        description = VariableDescription(
+        hasher = VariableDescription(
             Labels(), self._settings.tracking.hash_by, self._settings.checkout, is_strict=False
         )
-        return description.fingerprint(value).digest
+        return hasher.fingerprint(value).digest
 
     # --- after the function has run -------------------------------------------------------------
 
     def check_unchanged(self, call: Call) -> None:
         """Verify after a run that the code and variables in the cache key have not changed.
 
-        Changes that the function has made itself are accepted.
+        Changes that the function has made itself are accepted. In that case, the new state of its
+        code and variables is saved in ``call.reaches_after``.
 
         Raises:
             ImportedLate: The run has imported code that the key does not cover.
             SerializationError: Something other than the function has changed code or variables.
         """
         release_unused()  # free the declared constants that the program has dropped
-        outdated = [reach for reach in call.reaches if not reach.is_current()]
-        if not outdated:
+        outdated_code = [code for code in call.reaches if not code.is_current()]
+        if not outdated_code:
             return
 
-        changed_by_others = []
-        try:
-            for reach in outdated:
-                changed_by_others += reach.accept_own_changes()
-        except UnhashableVariable as error:
-            changed_by_others = [Symbol(SymbolKind.VARIABLE, error.name)]
+        changed_by_others = _accept_own_changes(outdated_code)
         if changed_by_others:
             raise _changed_during_run(call, changed_by_others)
 
         # Hashing the function again produces the warnings about the changes that it has made.
-        reach = self.current_version().reach
-        if reach.indexed_variables:
-            call.reaches_after = self.hash_selected_parts(call, reach).reaches
+        function_code = self.current_version().reach
+        if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
+            call.reaches_after = self.hash_selected_parts(call, function_code).reaches
         else:
-            call.reaches_after = [reach]
+            call.reaches_after = [function_code]
 
     def warn_of_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
@@ -273,14 +288,15 @@ class CodeHasher:
             if module is None or not is_user_code(module):
                 continue
 
-            prefix = module_name(vars(module))
+            defining_module = module_name(vars(module))
             name = qualname.rpartition(".")[2]
-            full_name = f"{prefix}.{qualname}"
-            as_class = Symbol(SymbolKind.CLASS, f"{prefix}.{name}")
-            as_function = Symbol(SymbolKind.FUNCTION, full_name)
+            full_name = f"{defining_module}.{qualname}"
 
+            # The name does not tell whether it is a class or a function, so look for both.
+            as_class = Symbol(SymbolKind.CLASS, f"{defining_module}.{name}")
+            as_function = Symbol(SymbolKind.FUNCTION, full_name)
             is_in_key = any(
-                as_class in reach.symbols or as_function in reach.symbols for reach in call.reaches
+                as_class in code.symbols or as_function in code.symbols for code in call.reaches
             )
             if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
                 yield Caveat(_NOT_IN_KEY, full_name, "List it in depends_on=", name)
@@ -290,6 +306,17 @@ def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
     """Return the reach that has done the most work on large packages, if any has met one."""
     candidates = [reach for reach in reaches if reach.origin.large_packages]
     return max(candidates, key=lambda reach: len(reach.summarized), default=None)
+
+
+def _accept_own_changes(outdated_code: Sequence[Reach]) -> list[Symbol]:
+    """Accept the changes that a function has made itself, and return what others have changed."""
+    changed_by_others: list[Symbol] = []
+    for code in outdated_code:
+        try:
+            changed_by_others += code.accept_own_changes()
+        except UnhashableVariable as error:
+            return [Symbol(SymbolKind.VARIABLE, error.name)]
+    return changed_by_others
 
 
 def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:

@@ -9,6 +9,8 @@ stands for the function's code and variables, and ``inputs`` is a hash of everyt
 that differ only in code, globals and files form a *group*. The braces put a group into one slot of
 the cluster, so that one request can delete it.
 
+A `Reach` holds the code and variables that a function can get to by name, with their hashes.
+
 This module assembles keys. The hashes come from `argument_hashes`, `code_hashes` and
 `external_inputs`.
 """
@@ -92,10 +94,9 @@ class DefaultKeys:
     # --- the key of a call ----------------------------------------------------------------------
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Derive as much of a call's cache key as is possible without I/O.
+        """Hash a call's code and arguments, and derive its cache key if that needs no I/O.
 
-        Returns:
-            The call. If its key is still empty, pass it to `complete`.
+        If the key also depends on files or URLs, it is left empty for `complete` to set.
 
         Raises:
             TypeError: The arguments do not fit the signature.
@@ -103,64 +104,71 @@ class DefaultKeys:
         """
         started_at = cpu_time()
         call = Call(args, kwargs)
-        reach, call.version = self.code.current_version()
-        call.reaches = [reach]
-        inputs, definitions = self.arguments.hash_arguments(call, reach)
 
-        # Add the hashes that only some calls need. ``inputs`` is the dict that the call holds.
-        if definitions or reach.indexed_variables or reach.names.query_runners:
-            inputs |= self._hash_what_arguments_refer_to(call, definitions)
-        if call.uses_tensors:
-            inputs[_TORCH_MODE] = digest_of(torch_mode())  # `no_grad` and `autocast` affect results
+        function_code, call.version = self.code.current_version()
+        call.reaches = [function_code]  # all code and variables that the key covers
 
-        # With ``watch=False``, a run's file reads are not recorded, so its result gets another key.
-        # The option is overridden if another cached function, which called this one, is recording.
+        # Arguments may lead to more code or data: a callback, a dict's item, or a table in a query.
+        digests, passed_code = self.arguments.hash_arguments(call, function_code)
+        if passed_code or function_code.indexed_variables or function_code.names.query_runners:
+            digests |= self._hash_what_arguments_refer_to(call, passed_code)
+
+        if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
+            digests[_TORCH_MODE] = digest_of(torch_mode())
+
+        # With ``watch=False``, file reads are not recorded (unless a cached caller records them),
+        # so such results get keys of their own.
         if not self._watch_option and not is_watched():
             call.is_watched = False
-            inputs[_WATCH_OPTION] = digest_of("off")
+            digests[_WATCH_OPTION] = digest_of("off")
+        call.inputs = digests
 
-        # Let the unpickler find the classes that a stored result names. The function's own classes
-        # are added last, so that they win over those of the same name in arguments.
-        for reach in reversed(call.reaches):
-            if reach.definitions.classes and (scope := current_scope.get()) is not None:
-                scope.call_classes.update(reach.classes_by_name)
+        # Tell the unpickler which classes a result may name. In a clash, the function's own win.
+        for code in reversed(call.reaches):
+            if code.definitions.classes and (scope := current_scope.get()) is not None:
+                scope.call_classes.update(code.classes_by_name)
 
         call.check_s = cpu_time() - started_at
         call.checked_at = monotonic()
+
         if call.has_external_inputs:
-            inputs |= self.external.evaluate_dependencies(call)  # `complete` will set the key
+            call.inputs = digests | self.external.evaluate_dependencies(call)
         else:
             self._set_key(call)
         return call
 
     def _hash_what_arguments_refer_to(
-        self, call: Call, definitions: Mapping[Symbol, Any]
+        self, call: Call, passed_code: Mapping[Symbol, Any]
     ) -> dict[Symbol, bytes]:
-        """Hash the code and variables that a call's arguments lead to, and add them to the call.
+        """Return the hashes of the code and variables that a call's arguments lead to.
 
-        ``definitions`` holds the classes and functions in the arguments.
+        Args:
+            call: The call. Its list of the code in the key, ``reaches``, is extended with those.
+            passed_code: The classes and functions in the arguments.
         """
-        reaches = call.reaches  # the code and variables in the key; the function's come first
+        keyed_code = call.reaches  # the cached function's own code comes first
         digests: dict[Symbol, bytes] = {}
 
         # An argument may select an item of a variable, as in ``rates[country]``.
-        if reaches[0].indexed_variables:
-            reaches, selected_digests = self.code.hash_selected_parts(call, reaches[0])
-            digests.update(selected_digests)
+        if keyed_code[0].indexed_variables:
+            keyed_code, item_digests = self.code.hash_selected_parts(call, keyed_code[0])
+            digests.update(item_digests)
 
-        if definitions:
-            # An argument may be a function, or an instance of one of the user's classes.
-            reaches, code_digests = self.code.hash_definitions(definitions, reaches, batch_cache={})
+        # An argument may be a function, or an instance of one of the user's classes.
+        if passed_code:
+            keyed_code, code_digests = self.code.hash_definitions(
+                passed_code, keyed_code, batch_cache={}
+            )
             digests.update(code_digests)
 
         # An argument may be a query that names a global, as in "select * from sales".
-        function_reach = reaches[0]
-        if function_reach.names.query_runners:
+        function_code = keyed_code[0]
+        if function_code.names.query_runners:
             for argument in call.arguments:
                 if type(argument.value) is str:
-                    digests.update(function_reach.hash_globals_in_query(argument.value))
+                    digests.update(function_code.hash_globals_in_query(argument.value))
 
-        call.reaches = reaches
+        call.reaches = keyed_code
         return digests
 
     def complete(self, call: Call) -> Call:
@@ -179,12 +187,13 @@ class DefaultKeys:
         """Assemble the key of a call whose inputs have all been hashed."""
         # Hot path: `map` and `zip` turn the symbols into plain strings without a Python loop.
         inputs = sorted(zip(map(str, call.inputs), call.inputs.values(), strict=True))
-        if call.reaches:
+        if call.reaches:  # the first of these is the function's own code
             digest = digest_of([call.reaches[0].digest, inputs])
         else:  # an item of a batch, whose code is hashed separately
             digest = digest_of([inputs])
 
         call.key = _format_key(call, digest)
+        # List the call as being in progress until it is garbage collected.
         self.calls.add(ref(call, self.calls.discard))
 
     def in_variant(self, call: Call, variant: int) -> Call:
@@ -199,6 +208,7 @@ class DefaultKeys:
         other = copy(call)
         other.variant = variant
         other.key = with_variant(str(call.key), variant)
+        # List the copy as a call in progress until it is garbage collected.
         self.calls.add(ref(other, self.calls.discard))
         return other
 
@@ -217,7 +227,7 @@ class DefaultKeys:
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return the key prefix that the results for these arguments share in all versions."""
         call = Call(args, kwargs)
-        self.arguments.hash_arguments(call, reach=None)
+        self.arguments.hash_arguments(call, function_code=None)
         return call.group
 
     def is_unchanged(self, call: Call) -> bool:
@@ -228,19 +238,19 @@ class DefaultKeys:
             return False
 
     def slowest_input(self, call: Call) -> str:
-        """Time the check of each input of a call, and return a description of the slowest."""
+        """Return the input of a call that takes longest to check, such as "the argument model"."""
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
 
-        # A variable costs the time of the checks that detect its changes.
-        for reach in call.reaches:
-            for symbol, guard_range in reach.guard_ranges.items():
-                variable_checks = reach.guards.subset(guard_range)
-                seconds_by_input[f"the {symbol}"] = _cpu_time_of(variable_checks.all_pass)
+        # A variable costs the time of the checks ("guards") that detect whether it has changed.
+        for dependencies in call.reaches:
+            for variable, check_positions in dependencies.guard_ranges.items():
+                checks = dependencies.guards.subset(check_positions)
+                seconds_by_input[f"the {variable}"] = _cpu_time_of(checks.all_pass)
 
         # An argument costs the time of hashing it.
         for argument in call.arguments:
-            description = self.arguments.new_description()
-            hash_argument = partial(self.arguments.fingerprint, argument, description)
+            value_hasher = self.arguments.new_description()
+            hash_argument = partial(self.arguments.fingerprint, argument, value_hasher)
             with suppress(NoKey):
                 seconds_by_input[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
 
@@ -267,14 +277,15 @@ class DefaultKeys:
     def complete_items(
         self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
     ) -> None:
-        """Derive a separate cache key for each item of a batch. This blocks, like `complete`.
+        """Give each item of a batch its own cache key, such as each text in ``embed(texts)``.
+
+        This may read files.
 
         Args:
-            shared: The call without any items. It covers all other inputs, so that a model is
-                hashed once and not for each item.
+            shared: The call without its items, so that the other inputs are hashed only once.
             name: The parameter that takes the items.
-            items: Each call to complete, with its item.
-            mode: The caller's `torch_mode`.
+            items: Pairs of an empty call, which is filled in, and the item that it stands for.
+            mode: The caller's PyTorch settings, from `torch_mode`.
         """
         if not shared.key:
             self.complete(shared)
@@ -284,8 +295,8 @@ class DefaultKeys:
         key_suffix = str(shared.key).removeprefix(shared.group)
         other_arguments = [argument for argument in shared.arguments if argument.name != name]
         item_symbol = argument_symbol(name)
-        checked_code: dict[int, Reach] = {}
-        # Hashing a string or a number leaves no state behind, so those can share a description.
+        code_cache: dict[int, Reach] = {}
+        # A description collects the code and paths in a value. Strings and numbers can share one.
         primitive_types = PRIMITIVES - self.settings.tracking.hash_by.keys()
         shared_description = hasher.new_description()
 
@@ -297,53 +308,55 @@ class DefaultKeys:
             if fingerprint.hashing_error:
                 raise hasher.no_key_error(argument, fingerprint.hashing_error)
 
-            # The item's key is the shared key, with a prefix that also depends on the item.
+            # The item's key is the shared key, with a prefix (group) that also depends on the item.
             call.group = hasher.key_prefix([shared.group, fingerprint.digest_without_caches])
-            call.version = shared.version
             call.key = call.group + key_suffix
-            call.arguments = (argument, *other_arguments)
+
+            call.version = shared.version
             call.reaches = shared.reaches
+            call.arguments = (argument, *other_arguments)
             call.inputs = {item_symbol: fingerprint.digest}
             if type(item) not in PRIMITIVES:
-                call.hashed = [[(argument, fingerprint)]]  # to check later that it is unchanged
+                call.hashed = [[(argument, fingerprint)]]  # to detect if the function mutates it
 
+            # If the item holds code, file paths or tensors, its key has to cover those too.
             if description.definitions or description.paths or description.has_tensors:
                 call.is_watched = shared.is_watched
-                self._add_item_contents(call, description, checked_code, mode)
+                self._add_item_contents(call, description, code_cache, mode)
+
             call.inputs = {**shared.inputs, **call.inputs}
-            self.calls.add(ref(call, self.calls.discard))
+            self.calls.add(ref(call, self.calls.discard))  # list it as a call in progress
 
     def _add_item_contents(
-        self, call: Call, description: Description, checked_code: dict[int, Reach], mode: object
+        self, call: Call, contents: Description, code_cache: dict[int, Reach], torch_state: object
     ) -> None:
-        """Add the code, files and tensors in one item of a batch to the item's cache key.
+        """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 
         Args:
-            call: The item's call, whose key so far covers the inputs that all items share. Its
-                ``reaches`` are the code and variables in that key.
-            description: The object that has hashed the item, and has collected those things.
-            checked_code: The code that earlier items have already hashed.
-            mode: The caller's gradient and autocast settings, from `torch_mode`.
+            call: The item's call, which is updated. ``call.reaches`` lists the code in its key.
+            contents: The code, paths and tensors that were found when the item was hashed.
+            code_cache: The code that earlier items have already hashed.
+            torch_state: The caller's gradient and autocast settings, from `torch_mode`.
         """
         shared_key_suffix = str(call.key).removeprefix(call.group)
-        shared_reach_count = len(call.reaches)
-        all_reaches, code_digests = self.code.hash_definitions(
-            description.definitions, call.reaches, checked_code
+        shared_code = call.reaches
+        all_code, code_digests = self.code.hash_definitions(
+            contents.definitions, shared_code, code_cache
         )
-        inputs = {**call.inputs, **code_digests}
+        digests = {**call.inputs, **code_digests}
 
-        # Derive a key from the item's own code and files only, to avoid reading shared files again.
-        call.reaches = all_reaches[shared_reach_count:]
-        call.paths = description.paths
-        call.has_tensors = description.has_tensors
+        # Derive a key from the item alone, so that the shared code's files are not read again.
+        call.reaches = all_code[len(shared_code) :]
+        call.paths = contents.paths
+        call.has_tensors = contents.has_tensors
         if call.uses_tensors:
-            inputs[_TORCH_MODE] = digest_of(mode)
-        call.inputs = inputs | self.external.evaluate_dependencies(call)
-        own_key = self.complete(call).key
+            digests[_TORCH_MODE] = digest_of(torch_state)
+        call.inputs = digests | self.external.evaluate_dependencies(call)
+        item_key = self.complete(call).key
 
-        # Combine that key with the part that all items share.
-        call.key = _format_key(call, digest_of([shared_key_suffix, own_key]))
-        call.reaches = all_reaches
+        # Then combine it with what all items share.
+        call.key = _format_key(call, digest_of([shared_key_suffix, item_key]))
+        call.reaches = all_code
 
     # --- imports that only some calls carry out (see `reach.imports`) ---------------------------
 
@@ -356,12 +369,9 @@ class DefaultKeys:
         Args:
             calls: A single call, or the items of a batch.
         """
-        module_files = {
-            self.external.file_symbol(path)
-            for call in calls
-            for reach in call.reaches
-            for path in reach.imports.source_files
-        }
+        keyed_code = [code for call in calls for code in call.reaches]
+        source_paths = [path for code in keyed_code for path in code.imports.source_files]
+        module_files = {self.external.file_symbol(path) for path in source_paths}
 
         inputs_by_call = []
         for call in calls:
@@ -375,7 +385,7 @@ class DefaultKeys:
         Only modules that the call's code names are imported, because anyone who can write to the
         cache can forge ``recorded_modules``.
         """
-        remaining = list(dict.fromkeys(recorded_modules))
+        remaining = list(dict.fromkeys(recorded_modules))  # without duplicates
         while True:
             # Each import may reveal code that names further modules.
             named_modules = call.awaited_modules
@@ -392,33 +402,36 @@ class DefaultKeys:
     def rederive_after_imports(
         self, call: Call, error: ImportedLate, earlier_modules: Mapping[str, object]
     ) -> Call:
-        """Derive a call's key again, to cover the modules that its run has just imported.
+        """Derive a call's key again, to cover the modules that the function has just imported.
+
+        The new key is computed after the run, so it is valid only if the imports are all that has
+        changed since the run began.
 
         Args:
             call: The call from before the run.
-            error: The error with which the check after the run has reported those imports.
+            error: The error that has reported the imports. It lists what has a new hash.
             earlier_modules: The modules that were loaded before the run, by name.
 
         Raises:
-            ImportedLate: The new key is not certain to describe what the function has read.
+            ImportedLate: ``error`` again, if anything else may have changed.
         """
         new_call = self.call(call.args, call.kwargs)
         new_call.modules = call.modules
 
-        # Only the functions that contain the imports may have new hashes.
-        importers = {label for reach in call.reaches for label in reach.imports.importers}
-        if not error.changed.issubset(importers):
+        # Only the functions that contain the import statements may have new hashes.
+        importing_functions = {name for code in call.reaches for name in code.imports.importers}
+        if not error.changed.issubset(importing_functions):
             raise error
 
-        # Of the arguments and other inputs, only the code that they hold may differ.
+        # The arguments and other inputs must be unchanged, except for the code that they hold.
         for symbol, digest in new_call.inputs.items():
             if symbol.kind is not SymbolKind.CODE and digest != call.inputs.get(symbol):
                 raise error
 
-        # The new modules are hashed only now, so they must not have changed since their import.
-        old_namespaces = {id(globals_in(module)) for module in earlier_modules.values()}
-        for reach in new_call.reaches:
-            if not reach.adds_only_constants(call.reaches, old_namespaces):
+        # The new modules may add only constants: the run could have changed any other variable.
+        old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
+        for new_code in new_call.reaches:
+            if not new_code.adds_only_constants(call.reaches, old_namespace_ids):
                 raise error
         return new_call
 
@@ -437,8 +450,9 @@ class DefaultKeys:
 
     def _environment_variables_named_by(self, call: Call) -> dict[str, str]:
         """Return the tracked environment variables whose names occur in a call's code."""
-        strings = {text for reach in call.own_reaches for text in reach.files.strings}
-        variables = environment.named_settings(call.reaches[0].names.read, strings)
+        function_code = call.reaches[0]
+        strings = {text for code in call.own_reaches for text in code.files.strings}
+        variables = environment.named_settings(function_code.names.read, strings)
         return {
             name: value
             for name, value in variables.items()

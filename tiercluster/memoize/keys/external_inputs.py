@@ -50,19 +50,20 @@ class ExternalInputs:
             NoKey: A function has returned a value that cannot be hashed.
         """
         settings = self._settings
-        labels = Labels()
+        labels = Labels()  # numbers the inputs that have the same name
         digests = {}
 
-        for option in _depends_on_options(call):
-            for symbol, value in option.values(self._arguments_for(option, call)):
-                description = Description(labels, settings.tracking.hash_by, settings.checkout)
+        for depends_on in _depends_on_options(call):
+            arguments = self._arguments_for(depends_on, call)
+            for symbol, value in depends_on.values(arguments):
+                hasher = Description(labels, settings.tracking.hash_by, settings.checkout)
                 try:
-                    digest = description.digest(value)
+                    digest = hasher.digest(value)
                 except TypeError as error:
                     raise NoKey(settings.name, f"the {symbol} has no key", f" ({error})") from error
 
                 digests[_make_unique(symbol, labels)] = digest
-                call.paths = [*call.paths, *description.paths]
+                call.paths = [*call.paths, *hasher.paths]
         return digests
 
     def _arguments_for(self, option: DependsOn, call: Call) -> Mapping[str, Any] | None:
@@ -94,9 +95,10 @@ class ExternalInputs:
     # --- files and URLs -------------------------------------------------------------------------
 
     def hash_files_and_urls(self, call: Call) -> None:
-        """Add the contents of a call's files, and the versions of its URLs, to its inputs.
+        """Hash the contents of a call's files and the versions of its URLs. This blocks.
 
-        This blocks.
+        The hashes are added to ``call.inputs``. The call also gets the hash of each single file
+        (``files``), and the list of the paths that do not exist (``absent``).
 
         Raises:
             UncheckableInput: A URL cannot be checked for changes.
@@ -104,7 +106,7 @@ class ExternalInputs:
         inputs = dict(call.inputs)
         paths = self._collect_paths(call)
 
-        labels = Labels()
+        labels = Labels()  # numbers the inputs that have the same name
         for option in _depends_on_options(call):
             for symbol, version in option.validators():  # such as the ETag of each URL
                 inputs[_make_unique(symbol, labels)] = digest_of(version)
@@ -127,16 +129,19 @@ class ExternalInputs:
         """Return the paths in a call's key, each with whether to hash it even if it is a directory.
 
         Directories are usually not hashed, because the run shows which of their files are read.
-        That does not work if the run is not watched, or if a library's object holds the path.
+        That does not work if its reads are not recorded, or if a library's object holds the path.
         """
         paths = {}
-        # A `DataPath` is a path that was found in a library's object, such as a data set.
-        for reach in call.reaches:
-            for path in reach.files.paths:
+        # The paths in variables. A `DataPath` is one from a library's object, such as a data set.
+        for code in call.reaches:
+            for path in code.files.paths:
                 paths[path] = type(path) is DataPath
+
+        # The paths in arguments.
         for path in call.paths:
             paths[path] = type(path) is DataPath or not call.is_watched
 
+        # The paths that the user has listed in ``depends_on``.
         for option in _depends_on_options(call):
             for path in option.paths():
                 paths[path] = True
@@ -174,18 +179,23 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
         )
 
 
-def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
+def _is_output(path: str, before: Call, after: Call, file_accesses: Watch) -> bool:
     """Return whether a file or directory that differs after a run was written by the function.
 
-    ``before`` and ``after`` list the call's files around the run. ``watch`` has the paths that the
-    run was seen to read and write.
+    Args:
+        path: The file or directory.
+        before: The call, with the hashes that its files had before the run.
+        after: The call, with the hashes that they have now.
+        file_accesses: The paths that the run was seen to read and write.
     """
     real_path = os_path.realpath(path)
-    if real_path in watch.written:
+    if real_path in file_accesses.written:
         # The file must still exist, because deleting an input is not output.
         return path in after.files
-    if path in before.files or real_path in watch.read:
-        return False  # it is an input, which something else has changed
+
+    is_input = path in before.files or real_path in file_accesses.read
+    if is_input:
+        return False  # something other than the function has changed it
 
     # The path is new, but we did not see it being written. Native code writes unobserved, so assume
     # that the function has created it if the call was given this path, or a parent that was absent.
@@ -194,7 +204,8 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
 
     # A new directory was probably made for the files that the run has written. A new file in an
     # existing directory may be an input that has just arrived.
-    return after.files[path] == files.DIRECTORY and bool(watch.written)
+    is_directory = after.files[path] == files.DIRECTORY
+    return is_directory and bool(file_accesses.written)
 
 
 def _depends_on_options(call: Call) -> list[DependsOn]:

@@ -126,13 +126,14 @@ class FunctionKeys:
         version_suffix = "" if version is None else f"%v{version}"
         templates = [key] if isinstance(key, str) else []
         binder = TemplateBinder(self._function, self.name, templates)
-        self.scheme = CustomKeys(self.name, key, binder, version_suffix)
+        custom_keys = CustomKeys(self.name, key, binder, version_suffix)
+        self.scheme = custom_keys
+        self.template = custom_keys.template
 
-        self.template = self.scheme.template
+        # `clear` finds the results by a pattern of their keys, or else by a tag that they all get.
         if self.template is not None:
             self.pattern = self.template.pattern(version_suffix)
         if self.pattern is None:
-            # The results cannot be recognized by their keys, so they get a common tag.
             self.own_tag = own_tag_of(self.name)
 
     def prefix_at(self, home: Home) -> str:
@@ -301,8 +302,9 @@ def _key_prefix(name: str, function: Callable[..., Any], script_location: str) -
     "__main__.price@train.py-1a2b3c4d5e6f:". ``script_location`` is empty for an imported module.
     """
     code = getattr(innermost(function), "__code__", None)
-    is_lambda = code and name.endswith("<lambda>")
-    lambda_digest = analyze(code).digest if is_lambda else None
+    lambda_digest = None
+    if code is not None and name.endswith("<lambda>"):
+        lambda_digest = analyze(code).digest
 
     if script_location or lambda_digest:
         short_hash = digest_of([script_location, lambda_digest]).hex()[:12]

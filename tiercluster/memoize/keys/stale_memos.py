@@ -48,8 +48,11 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        was_filled_unobserved = _inputs_by_memo.get(memo) is None and _is_filled_helper(memo)
-        first_digests = _input_digests_of(memo)
+        # If a cache is already filled when we first see it, its inputs are unknown.
+        is_first_sight = _inputs_by_memo.get(memo) is None
+        has_unknown_inputs = is_first_sight and _is_filled_helper(memo)
+
+        first_digests = _input_digests_of(memo)  # each input's hash when the cache was filled
 
         # What the run has just read did not come from the memo, so it cannot be outdated.
         for name, digest in seen.items():
@@ -57,9 +60,10 @@ def check_memos(
 
         inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
         has_changed_input = _record_and_compare(first_digests, inputs)
+
         if has_changed_input:
             yield _stale_memo_warning(memo, since="a change of the code or its inputs")
-        elif was_filled_unobserved:
+        elif has_unknown_inputs:
             yield _stale_memo_warning(memo, since="its first call")
 
 
@@ -86,18 +90,19 @@ def note_empty_memos(memos: Iterable[Any]) -> None:
 
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
     """Yield each in-memory cache that a call may use, with the hash of the code that fills it."""
-    reaches_with_new_loads = [reach for reach in call.reaches_after if reach.writes.loads]
-    for reach in [*call.reaches, *reaches_with_new_loads]:
-        yield from reach.memo_digests.items()
+    # The caches that the code refers to, including variables that this run has loaded on first use.
+    code_with_new_loads = [code for code in call.reaches_after if code.writes.loads]
+    for code in [*call.reaches, *code_with_new_loads]:
+        yield from code.memo_digests.items()
 
-    # An argument's attribute is loaded by a method of the argument's class.
-    for load in call.loads:
-        method_digests = set[bytes]()
-        for reach in call.reaches:
-            if reach.origin.is_argument:
-                method_digests.update(reach.hash_loaders_of(load.name))
+    # The attributes of arguments that are loaded on first use, by methods of their classes.
+    argument_classes = [code for code in call.reaches if code.origin.is_argument]
+    for attribute in call.loads:
+        method_digests: set[bytes] = set()
+        for class_code in argument_classes:
+            method_digests.update(class_code.hash_loaders_of(attribute.name))
         if method_digests:
-            yield load, digest_of(sorted(method_digests))
+            yield attribute, digest_of(sorted(method_digests))
 
 
 def _possible_inputs(
@@ -109,7 +114,8 @@ def _possible_inputs(
     """
     if code_digest is None:
         # Any change of the cached function's code may then be a change of the helper.
-        yield settings.prefix, call.reaches[0].digest
+        function_code = call.reaches[0]
+        yield settings.prefix, function_code.digest
     else:
         # The helper's hash depends on these options, so compare it only under the same options.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
@@ -137,6 +143,7 @@ def _record_and_compare(
 
 
 def _stale_memo_warning(memo: Any, since: str) -> Caveat:
+    """Return the warning about an outdated in-memory cache, with advice on how to reset it."""
     if type(memo) is LRU_CACHE_WRAPPER:
         name = getattr(memo, "__name__", "the helper")
         reset = f"call {name}.cache_clear()"
@@ -144,5 +151,5 @@ def _stale_memo_warning(memo: Any, since: str) -> Caveat:
         name = memo.name
         reset = f"reset {name}"
 
-    what = f"may store what {{}} remembers from before {since}"
+    what = f"may store what {{}} remembers from before {since}"  # the name replaces the braces
     return Caveat(what, name, f"If that is outdated, {reset} and clear() this function", name)

@@ -170,7 +170,9 @@ class KeyTemplate(Formatter):
         input.
         """
         key = self.vformat(self._template, args, named)
-        if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:
+        key_bytes = len(encode_text(key + suffix))
+        if not 0 < key_bytes <= MAX_KEY_BYTES:
+            # Keep the template's literal text, and put the hash in place of each field.
             hashed_field = f"%k{fingerprint(key)}"
             key = hashed_field.join(self._literals)
         return key + suffix
@@ -187,7 +189,7 @@ class KeyTemplate(Formatter):
         value = _from_numpy_scalar(value)
         if format_spec or type(value) in _LITERAL_TYPES:
             return self._escape(format(value, format_spec))
-        if type(value) is not str:
+        if type(value) is not str:  # its text may be ambiguous, so use a hash ("%h")
             return f"%h{fingerprint(value)}"
 
         if _LITERAL.fullmatch(value):  # the string "12" must differ from the number 12

@@ -94,23 +94,23 @@ class Trust:
         functions that are running around this call.
         """
         key_deriver = self._keys.scheme
-        trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_check_inputs` verifies the signature
-        if trace is None:
+        recorded = unpack_trace(data[:-SIGNATURE_BYTES])  # `_check_inputs` verifies the signature
+        if recorded is None:
             return False  # the data is malformed
 
-        if trace.inputs:
-            are_unchanged = yield from self._check_inputs(encoded_key, data, trace)
+        if recorded.inputs:
+            are_unchanged = yield from self._check_inputs(encoded_key, data, recorded)
             if not are_unchanged:
                 # The same call may have further results, computed from other states of its inputs.
                 # Now that inputs are known to vary, have later lookups try those results too.
                 if key_deriver.has_variants:
                     key_deriver.searches_all_variants = True
                 return False
-            key_deriver.input_checker.report_to_callers(trace.inputs)
+            key_deriver.input_checker.report_to_callers(recorded.inputs)
 
-        self._repeat_warnings(trace)
-        if trace.advisories:  # library versions and secrets, whose change causes only a warning
-            self._warn_about_changes(encoded_key, trace.advisories)
+        self._repeat_warnings(recorded)
+        if recorded.advisories:  # library versions and secrets, whose change causes only a warning
+            self._warn_about_changes(encoded_key, recorded.advisories)
         return True
 
     def _repeat_warnings(self, trace: Trace) -> None:
@@ -129,14 +129,17 @@ class Trust:
         if last_comparison is not None and last_comparison.is_valid:
             return  # any warnings have been given already
 
-        # Library versions need to be compared only once. Secrets may come from the arguments, so
-        # their comparison is tied to this call, and is repeated for the next one.
+        # The current value of a secret may be in the call's arguments.
         has_secrets = any(advisory.kind is Kind.SECRET for advisory in recorded)
         call = self._find_call(encoded_key) if has_secrets else None
+
         changed = advisories.find_changed(recorded, call)
         warnings = [advisories.warning_for(advisory) for advisory in changed]
         self._keys.caveats.add(*warnings)
-        self._comparisons.put(recorded, _Comparison(ref(call) if call else None))
+
+        # Library versions need no further comparison. Secrets do, once this call has ended.
+        valid_during = ref(call) if call else None
+        self._comparisons.put(recorded, _Comparison(valid_during))
 
     def is_lasting(self, data: bytes) -> bool:
         """Return whether a trace that was just accepted needs no check at further hits.
@@ -150,15 +153,16 @@ class Trust:
         return comparison is not None and comparison.is_permanent
 
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
-        """Return the names of the changed or uncheckable inputs that make a cached result a miss.
+        """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
 
-        This may read files.
+        The list is empty if the result is valid. This may read files.
 
         Args:
             call: The reader's call.
-            data: The trace as it is stored, with its signature.
-            trace: The same trace, parsed.
+            data: The list of the result's inputs as it is stored, with its signature.
+            trace: The same list, parsed.
         """
+        # An untrusted writer may have us check only what our own call refers to.
         if not self._has_trusted_signature(call, data):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
@@ -170,7 +174,7 @@ class Trust:
         call.add_file_time(cpu_time() - started_at)
 
         descriptions = [recorded.change for recorded in changed]
-        return list(dict.fromkeys(descriptions))
+        return list(dict.fromkeys(descriptions))  # without duplicates
 
     def _check_inputs(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
         """Return whether the inputs that a cached result lists are verifiably unchanged.
@@ -185,7 +189,7 @@ class Trust:
 
         call = self._find_call(encoded_key)
         if call is None:
-            return False
+            return False  # without the call, we cannot tell what is safe to check
 
         find_problems = partial(self.find_objections, call, data, trace)
         if any(recorded.kind in ON_DISK for recorded in trace.inputs):

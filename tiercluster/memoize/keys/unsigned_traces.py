@@ -56,20 +56,21 @@ class InputAllowlist:
 
     def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         """Collect the variable names, strings and path segments that a call refers to."""
+        function = scheme.settings.function
         self._input_checker = scheme.input_checker_for(call)
         self._inputs = inputs
-        self._names = collect_call_strings(scheme.settings.function, call, ())
+        self._mentioned = collect_call_strings(function, call, extra_values=())
         self._allowed_variables = self._find_allowed_variables()
 
         # The value of an allowed variable, such as DATA_DIR, may name further files.
-        settings = [name for name in self._allowed_variables if environment.may_be_setting(name)]
-        if settings:
-            self._names = collect_call_strings(
-                scheme.settings.function, call, [os.getenv(name) for name in settings]
-            )
+        setting_values = [
+            os.getenv(name) for name in self._allowed_variables if environment.may_be_setting(name)
+        ]
+        if setting_values:
+            self._mentioned = collect_call_strings(function, call, extra_values=setting_values)
 
         # A file's name may be one word of a string, as in the command "sort data/a.txt".
-        self._call_strings = self._names.possible_names()
+        self._call_strings = self._mentioned.possible_names()
         words = [word for text in self._call_strings for word in text.split()]
         self._call_strings.update(word for word in words if "." in word)
 
@@ -123,7 +124,7 @@ class InputAllowlist:
         """
         status = files.status_of(self._input_checker.path_of(recorded))
         if status is None:
-            return True
+            return True  # the file does not exist, so there is nothing to read
 
         identity = (status.st_dev, status.st_ino, recorded.pattern)
         self._check_counts[identity] += 1
@@ -138,8 +139,8 @@ class InputAllowlist:
             return set()
 
         # Compare in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
-        mentioned = set(self._names.possible_variables())
-        mentioned.update(text.upper() for text in self._names.possible_names())
+        mentioned = set(self._mentioned.possible_variables())
+        mentioned.update(text.upper() for text in self._mentioned.possible_names())
         mentioned.update(name.upper() for name in self._input_checker.read_settings())
 
         allowed = set()
@@ -166,9 +167,10 @@ class InputAllowlist:
             return True  # there is no value that a hit could reveal
 
         library = name.partition("_")[0].lower()
-        return bool(library) and any(
-            word.lower().endswith(library) for word in self._names.identifiers
-        )
+        if not library:
+            return False
+        # For example, the identifier ``AsyncOpenAI`` shows that the code uses "openai".
+        return any(word.lower().endswith(library) for word in self._mentioned.identifiers)
 
     # --- files and directories ------------------------------------------------------------------
 
@@ -199,7 +201,7 @@ class InputAllowlist:
     def _allows_tree(self, recorded: Input) -> bool:
         """Return whether a whole directory tree may be checked, and count that check."""
         path = self._safe_absolute_path(recorded)
-        if path is None or not self._names.directory_above(path):
+        if path is None or not self._mentioned.directory_above(path):
             return False
         # A tree takes the same work whatever its pattern is, so all patterns count as one.
         return self._allows_file(recorded) and self._count_check(replace(recorded, pattern=b""))
@@ -213,6 +215,7 @@ class InputAllowlist:
         if path is None or _contains_user_home(path) or not self._is_named_by_call(recorded, path):
             return False
 
+        # The call must mention the pattern too, either as recorded or as code would spell it.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
         if pattern_in_code not in self._glob_patterns and pattern not in self._glob_patterns:
@@ -233,8 +236,8 @@ class InputAllowlist:
 
         For example, ``rglob("*.csv")`` is recorded as "**/*.csv", but the code has only "*.csv".
         """
-        may_recurse = "rglob" in self._names.identifiers or "**" in self._known_segments
-        if may_recurse or self._names.directory_above(directory):
+        may_recurse = "rglob" in self._mentioned.identifiers or "**" in self._known_segments
+        if may_recurse or self._mentioned.directory_above(directory):
             return recorded_pattern.removeprefix("**/")
         return recorded_pattern
 
@@ -260,7 +263,7 @@ class InputAllowlist:
         if self._has_only_known_segments(os.fsdecode(recorded.name)):
             return True
 
-        directory = self._names.directory_above(path)
+        directory = self._mentioned.directory_above(path)
         if not directory:
             return False
         below_directory = path[len(directory) - 1 :]  # this keeps the directory's final slash

@@ -86,6 +86,7 @@ _BUILT_IN_TYPES = frozenset((str, bytes, tuple, list, dict))
 
 def find_credential(dump: Dump) -> str | None:
     """Describe a credential in a pickle for an error message, without its value; None if none."""
+    # Searching for the prefix of a client's token is much quicker than matching its pattern.
     if PREFIX.encode() in dump.stream and _CLIENT_TOKEN().search(dump.stream):
         return "the credentials of a tiercluster client"
 
@@ -166,23 +167,27 @@ def _find_credential_in_containers(
         suspicious_names: The keys to look for, each with its spelling in snake case.
     """
     keys = {key for key, name in suspicious_names.items() if name.endswith((*_KEY_NAMES, "cookie"))}
-    token_values = defaultdict[str, set[str]](set)
+    values_by_ambiguous_key = defaultdict[str, set[str]](set)
 
     for key, value in _find_entries(objects, keys):
         name = suspicious_names[key]
-        # Unlike "api_token", a name such as "token" is ambiguous, so it is judged below.
+        # Unlike "api_token", a name such as "token" may be data, so all its values are needed.
         is_ambiguous = name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
         if is_ambiguous:
-            token_values[_as_text(key)].add(_as_text(value))
+            values_by_ambiguous_key[_as_text(key)].add(_as_text(value))
         elif _looks_like_credential(name, _as_text(value)):
             return _as_text(key)
 
-    # A key such as "token" with many different values is a column of data, like a tokenizer's
-    # output. Only a few random-looking values suggest a credential.
-    for token_key, values in token_values.items():
-        if len(values) <= MAX_TOKENS and any(_is_random_token(value) for value in values):
-            return token_key
+    for ambiguous_key, values in values_by_ambiguous_key.items():
+        if _are_access_tokens(values):
+            return ambiguous_key
     return None
+
+
+def _are_access_tokens(values: Collection[str]) -> bool:
+    """Return whether the distinct values under a key such as "token" suggest a credential."""
+    is_column_of_data = len(values) > MAX_TOKENS  # such as a tokenizer's output
+    return not is_column_of_data and any(_is_random_token(value) for value in values)
 
 
 def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tuple[Any, Any]]:
@@ -219,6 +224,8 @@ def _is_random_token(value: str) -> bool:
     """
     if not _KEY_FORMAT().fullmatch(value) or _HEX_OR_UUID().fullmatch(value):
         return False
+
+    # A token has a long run of letters and digits that is not made of words.
     long_runs = _ALPHANUMERIC_RUN().findall(value)
     return any(not _CAMEL_CASE().fullmatch(run) for run in long_runs)
 

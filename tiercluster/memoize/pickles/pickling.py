@@ -64,6 +64,8 @@ from .sentinels import SCALAR_TYPES, GlobalName, SentinelFinder, full_name, scri
 PROTOCOL: Final = 5
 MAX_STATE_DEPTH: Final = 4  # levels of containers searched for an object's attributes
 
+_USE_DEFAULT: Final[Any] = NotImplemented  # tells pickle to handle an object in its usual way
+
 _LEFT_OUT = "the pickle of {} leaves out its {!r}"
 _PICKLING_METHODS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _NEW_ARGS_METHODS = ("__getnewargs__", "__getnewargs_ex__")
@@ -113,11 +115,12 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
         WouldBeLost: The check has found that the value would not come back the same.
     """
     file = PickleFile()
-    buffers: list[list[Buffer]] = []
+    buffers: list[list[Buffer]] = []  # the pickler adds each large array, in a list of its own
     pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
     file.watch(pickler)
     pickler.dump(value)
-    # A second pickle tells `load` what to verify. It consists mostly of references into the first.
+
+    # Append a second pickle, with the attributes that `load` must find restored.
     pickler.dump(pickler.expected_attributes.copy())
 
     objects = [item for _, item in pickler.memo.copy().values()]  # all that has been pickled
@@ -132,7 +135,8 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     )
 
     if pickler.possible_losses:
-        # A third pickle, which is not stored, gives the check access to the copies of the objects.
+        # Some attributes were left out, so load a test copy to see if they are rebuilt. A third
+        # pickle, which is not stored, lists the objects in question so that their copies are found.
         pickler.dump([loss.item for loss in pickler.possible_losses])
         _verify_by_loading(file.getvalue(), result.arrays, pickler.possible_losses)
     return result
@@ -169,9 +173,8 @@ def _hash_attribute(item: Any, name: str) -> bytes | None:
     attrs = attributes(item)
     if name not in attrs:
         return None
-    return UnguardedDescription(Labels(), hash_by={}, checkout="", is_strict=False).digest(
-        attrs[name]
-    )
+    hasher = UnguardedDescription(Labels(), hash_by={}, checkout="", is_strict=False)
+    return hasher.digest(attrs[name])
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
@@ -227,7 +230,7 @@ class _Pickler(pickle.Pickler):
         self.possible_losses: list[_PossibleLoss] = []
 
     def reducer_override(self, item: Any) -> Any:
-        """Return how to pickle an object, like ``__reduce__``, or NotImplemented for the default.
+        """Return how to pickle an object, like ``__reduce__``, or else `_USE_DEFAULT`.
 
         Pickle calls this once for each object that is not a plain scalar or container.
         """
@@ -250,7 +253,7 @@ class _Pickler(pickle.Pickler):
 
     def _reduce_instance(self, item: Any) -> Any:
         reducer = reducer_of(type(item))
-        return reducer(item) if reducer else NotImplemented
+        return reducer(item) if reducer else _USE_DEFAULT
 
     def check_result(self, value: Any, objects: Sequence[Any]) -> None:
         """Check the pickled value as a whole, given all objects in it. A hook for subclasses."""
@@ -265,7 +268,8 @@ class _LossCheckingPickler(_Pickler):
         self._plain_classes: set[type] = set()  # pickle keeps all the attributes of their objects
         self._generated_classes: dict[type, GlobalName] = {}  # such as ``units.Quantity``
         self._anonymous_object_ids: set[int] = set()  # of each ``object()`` that is not a global
-        self._library_state: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` gets
+        # The values that a library's ``__setstate__`` will be given, by id.
+        self._restored_by_library: dict[int, Any] = {}
 
     def _inspect_class(self, kind: type) -> None:
         """Work out how to pickle a class's instances. Raise `WouldBeLost` if that is unsafe."""
@@ -280,48 +284,67 @@ class _LossCheckingPickler(_Pickler):
             return  # the user has registered how to serialize this class
 
         _refuse_if_owns_resource(kind)
+
         is_pure_python = native_base(kind) is object and kind is not object
         if is_pure_python and not _pickling_overrides(kind):
             self._plain_classes.add(kind)
 
     def _reduce_instance(self, item: Any) -> Any:
-        """Return how to pickle an object without a loss, or NotImplemented if the default does."""
+        """Return a ``__reduce__`` tuple that pickles an object without a loss, or `_USE_DEFAULT`.
+
+        Raises:
+            WouldBeLost: The object cannot be pickled faithfully.
+        """
         kind: Any = type(item)
-        sentinel = self._sentinels.find_sentinel(item)  # such as ``MISSING = object()``
+
+        # A sentinel such as ``MISSING = object()`` is stored by name, to keep its identity.
+        sentinel = self._sentinels.find_sentinel(item)
         if sentinel is not None:
             return _sentinel, (sentinel.module, sentinel.path, kind.__qualname__, attributes(item))
 
-        if kind in self._plain_classes:
-            return NotImplemented
+        if kind in self._plain_classes:  # pickle keeps all of their attributes
+            return _USE_DEFAULT
         if kind is object:
             self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
 
-        # The user has registered how to split this type into parts.
-        shape = shapes.registered_shape(kind)
-        if shape is not None:
-            return _of_parts, (kind, *shape.components(item))
+        # The user may have registered functions that take this type apart and rebuild it.
+        registration = shapes.registered_shape(kind)
+        if registration is not None:
+            return _of_parts, (kind, *registration.components(item))
 
-        # Some arrays and tables need a special reduction, and some cannot be pickled faithfully.
-        reduction = shapes.reduce_for_pickle(item)
-        if reduction is not NotImplemented:
-            return reduction
-        if id(item) in self._library_state and shapes.library_name(kind):
-            return NotImplemented  # the library that holds this table will restore it
-        shapes.check_no_known_loss(item)
-
+        library_reduction = self._reduce_library_data(item)
+        if library_reduction is not None:
+            return library_reduction
         return self._reduce_unusual_instance(item)
 
+    def _reduce_library_data(self, item: Any) -> Any | None:
+        """Return how to pickle an array or data frame that needs special care; None for the rest.
+
+        Raises:
+            WouldBeLost: The pickle that its library would write is known to lose data.
+        """
+        our_reduction = shapes.reduce_for_pickle(item)
+        if our_reduction is not NotImplemented:  # we know a more faithful way than the library's
+            return our_reduction
+
+        # A data frame inside a library's object, such as a fitted model, is left to that library.
+        if id(item) in self._restored_by_library and shapes.library_name(type(item)):
+            return _USE_DEFAULT
+
+        shapes.check_no_known_loss(item)
+        return None
+
     def _reduce_unusual_instance(self, item: Any) -> Any:
-        """Reduce an instance of a generated class, or of a class that takes part in pickling."""
+        """Return how to pickle an object whose class pickle could mishandle, or `_USE_DEFAULT`."""
         kind: Any = type(item)
-        if kind in self._generated_classes:
+        if kind in self._generated_classes:  # such as pint's ``units.Quantity``
             module, path = self._generated_classes[kind]
             return _of_made_class, (module, path, attributes(item))
-        if _converts_its_contents(kind):
+        if _converts_its_contents(kind):  # such as a `dict` subclass with its own ``__setitem__``
             return _reduce_as_built_in(item)
-        if _pickling_overrides(kind):
+        if _pickling_overrides(kind):  # such as ``__getstate__``, which may drop attributes
             return self._reduce_with_overrides(item)
-        return NotImplemented
+        return _USE_DEFAULT
 
     def check_result(self, value: Any, objects: Sequence[Any]) -> None:
         """Refuse an unnamed ``object()`` in the result's containers or in the user's objects.
@@ -337,8 +360,8 @@ class _LossCheckingPickler(_Pickler):
         user_containers = [[value], *user_states]
 
         ids_only_in_libraries = _ids_not_within(user_containers, self._anonymous_object_ids)
-        is_any_in_user_data = ids_only_in_libraries != self._anonymous_object_ids
-        if is_any_in_user_data:
+        ids_in_user_data = self._anonymous_object_ids - ids_only_in_libraries
+        if ids_in_user_data:
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
     def _reduce_with_overrides(self, item: Any) -> Any:
@@ -353,7 +376,13 @@ class _LossCheckingPickler(_Pickler):
         if any(is_user_code(defining_class) for defining_class in defining_classes):
             self._audit_user_reduction(item, reduction)
             return reduction
-        return self._audit_library_reduction(item, reduction)
+
+        omitted = _omitted_attributes(attributes(item), reduction)
+        self._audit_library_reduction(item, reduction, omitted)
+        self._exempt_library_state(kind, reduction)
+        if omitted:  # the class's own constructor may be needed to rebuild those attributes
+            return reduction
+        return _bypass_subclass_constructor(kind, reduction)
 
     def _audit_user_reduction(self, item: Any, reduction: _Reduction) -> None:
         """Arrange for checks that the user's own pickling methods preserve every attribute."""
@@ -361,43 +390,47 @@ class _LossCheckingPickler(_Pickler):
         omitted = _omitted_attributes(attrs, reduction)
         included = {name: value for name, value in attrs.items() if name not in omitted}
 
-        self.expected_attributes.append((item, included))
-        self._record_possible_loss(item, attrs, omitted)
+        self.expected_attributes.append((item, included))  # checked whenever it is loaded
+        self._record_possible_loss(item, attrs, omitted)  # checked once, before it is stored
 
-    def _audit_library_reduction(self, item: Any, reduction: _Reduction) -> _Reduction:
-        """Record the attributes that the user has added to an object, but that its pickle omits.
+    def _audit_library_reduction(
+        self, item: Any, reduction: _Reduction, omitted: Sequence[str]
+    ) -> None:
+        """Record the attributes of the user's that a library's pickling method leaves out.
 
-        ``reduction`` is the tuple from the library's ``__reduce__``, whose third item is the
-        object's state. Return the tuple to use in its place.
+        Args:
+            item: The object.
+            reduction: The tuple from the library's ``__reduce__``.
+            omitted: The attributes whose values are nowhere in that tuple.
         """
-        kind: Any = type(item)
         attrs = attributes(item)
-        has_state_dict = len(reduction) > 2 and type(reduction[2]) is dict
-        state = reduction[2] if has_state_dict else {}
+        state = _state_dict_of(reduction)
 
-        omitted = _omitted_attributes(attrs, reduction)
-        # A value such as 1 or None may be in the reduction by coincidence, so check its name too.
-        maybe_omitted = [
+        # A value such as 1 or None may be in the tuple by coincidence, so look for its name too.
+        scalars_not_in_state = [
             name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
         ]
-        lost = [
-            name for name in maybe_omitted + omitted if _is_added_by_user(kind, name, attrs[name])
+        unsaved = [*scalars_not_in_state, *omitted]
+
+        added_by_user = [
+            name for name in unsaved if _is_added_by_user(type(item), name, attrs[name])
         ]
-        self._record_possible_loss(item, attrs, lost)
+        self._record_possible_loss(item, attrs, added_by_user)
 
-        # A library may set attributes on its own tables, and set them again when it is loaded, as
-        # statsmodels does with a formula. So those tables are exempt from the check for losses.
+    def _exempt_library_state(self, kind: type, reduction: _Reduction) -> None:
+        """Exempt the values that a library's ``__setstate__`` gets from the check for losses.
+
+        For example, statsmodels sets attributes on the data frames in a model. Pickle drops those,
+        but statsmodels sets them again when the model is loaded.
+        """
         if "__setstate__" in _pickling_overrides(kind) and not is_user_code(kind):
-            self._library_state.update({id(value): value for value in state.values()})
-
-        if omitted:  # the class's own constructor may be needed to rebuild those
-            return reduction
-        return _bypass_subclass_constructor(kind, reduction)
+            for value in _state_dict_of(reduction).values():
+                self._restored_by_library[id(value)] = value
 
     def _record_possible_loss(self, item: Any, attrs: Mapping[str, Any], names: list[str]) -> None:
         """Have `dump` load a test copy, to see whether these omitted attributes come back."""
         for name in names:
-            # The test could open such a file again, and so truncate it.
+            # Loading a copy could open a closed or writable file again, and so truncate it.
             value = attrs[name]
             if isinstance(value, io.IOBase) and (value.closed or value.writable()):
                 raise WouldBeLost(_LEFT_OUT.format(type(item).__qualname__, name))
@@ -431,26 +464,37 @@ def _bypass_subclass_constructor(kind: Any, reduction: _Reduction) -> _Reduction
 
     Python's own classes, such as `Exception`, call a subclass with the arguments that their own
     constructor takes. A subclass that formats its message would do so twice, and most others would
-    fail to load.
+    fail to load. Any other tuple is returned as it is.
     """
     constructor, arguments, *remainder = reduction
-    overrides = _pickling_overrides(kind)
-    if constructor is not kind or "copyreg" in overrides:
+    if constructor is not kind:
         return reduction
 
-    reducing_class = overrides.get("__reduce_ex__") or overrides.get("__reduce__")
-    if reducing_class is None or not is_standard(reducing_class):
+    base = _standard_base_that_pickles(kind)
+    if base is None:
         return reduction
+
+    has_same_constructor = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
+    if has_same_constructor:
+        return reduction
+    return (_made_as_base, (kind, base, *arguments), *remainder)
+
+
+def _standard_base_that_pickles(kind: type) -> Any | None:
+    """Return the standard library's class whose ``__reduce__`` a subclass uses, or None."""
+    overrides = _pickling_overrides(kind)
+    if "copyreg" in overrides:  # a registered function takes the place of ``__reduce__``
+        return None
+
+    defining_class = overrides.get("__reduce_ex__") or overrides.get("__reduce__")
+    if defining_class is None or not is_standard(defining_class):
+        return None
 
     # Use the class that defines ``__reduce__`` or the nearest built-in base, whichever is more
     # specific. For example, ValueError inherits that method from BaseException.
-    native = native_base(kind)
-    base: Any = reducing_class if issubclass(reducing_class, native) else native
-    has_same_constructor = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
-    if has_same_constructor or not is_standard(base):
-        return reduction
-
-    return (_made_as_base, (kind, base, *arguments), *remainder)
+    built_in = native_base(kind)
+    base = defining_class if issubclass(defining_class, built_in) else built_in
+    return base if is_standard(base) else None
 
 
 @lru_cache(MAX_CLASSES)
@@ -459,18 +503,21 @@ def _converts_its_contents(kind: type) -> bool:
 
     Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
     """
-    base = native_base(kind)
-    if base not in _BUILT_INS or not is_user_code(kind):
+    built_in = native_base(kind)
+    if built_in not in _BUILT_INS or not is_user_code(kind):
         return False
 
-    subclasses = [ancestor for ancestor in kind.__mro__ if ancestor not in base.__mro__]
-    overridden = {name for subclass in subclasses for name in vars(subclass)}
+    # Collect the methods that the class and its bases define on top of the built-in type.
+    added_classes = [base for base in kind.__mro__ if base not in built_in.__mro__]
+    added_methods = {name for base in added_classes for name in vars(base)}
 
-    # A class that customizes its pickling is trusted to have taken care of this.
-    customizes_pickling = not overridden.isdisjoint(_PICKLING_METHODS + _NEW_ARGS_METHODS)
-    if customizes_pickling or kind in copyreg.dispatch_table:
+    # A class that customizes its pickling is trusted to have taken care of the problem.
+    pickling_methods = _PICKLING_METHODS + _NEW_ARGS_METHODS
+    if any(name in added_methods for name in pickling_methods) or kind in copyreg.dispatch_table:
         return False
-    return not overridden.isdisjoint(_RESTORING_METHODS)
+
+    # Pickle restores the contents through methods such as ``__new__`` and ``__setitem__``.
+    return any(name in added_methods for name in _RESTORING_METHODS)
 
 
 def _reduce_as_built_in(item: Any) -> _Reduction:
@@ -487,7 +534,8 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
 
     # Pickle would add the items with the subclass's methods, so `_fill` gets them as the state.
     state = (list(list_items or ()), list(dict_items or ()), attributes(item))
-    return _made_as_base, (kind, native_base(kind), *arguments), state, None, None, _fill
+    constructor_arguments = (kind, native_base(kind), *arguments)
+    return _made_as_base, constructor_arguments, state, None, None, _fill
 
 
 # --- what a class leaves out ----------------------------------------------------------------------
@@ -524,6 +572,13 @@ def _attributes_to_preserve(item: Any) -> dict[str, Any]:
     return preserved
 
 
+def _state_dict_of(reduction: _Reduction) -> dict[Any, Any]:
+    """Return the state in a ``__reduce__`` tuple, which is its third item; empty if not a dict."""
+    if len(reduction) > 2 and type(reduction[2]) is dict:
+        return reduction[2]
+    return {}
+
+
 def _omitted_attributes(attrs: Mapping[str, Any], reduction: _Reduction) -> list[str]:
     """Return the names of the attributes whose values are nowhere in a ``__reduce__`` tuple."""
     arguments_and_state = reduction[1:3]
@@ -538,6 +593,7 @@ def _ids_not_within(containers: list[Any], ids: set[int]) -> set[int]:
     for _ in range(MAX_STATE_DEPTH):
         if not ids:
             break
+        # Go one level deeper. Hot path: the containers may be large, so these loops run in C.
         level = list(chain.from_iterable(map(_items_of, level)))
         ids = ids.difference(map(id, level))
     return ids
@@ -577,6 +633,7 @@ def _is_user_attribute_name(kind: type, name: str) -> bool:
     if name.startswith("_") and not _any_function_assigns(user_namespaces, name):
         return False
 
+    # Otherwise it is the user's, unless a function in the library's classes or modules assigns it.
     library_namespaces: list[Mapping[str, Any]] = [vars(base) for base in library_classes]
     library_namespaces += [globals_in(sys.modules.get(module_of(base))) for base in library_classes]
     return not _any_function_assigns(library_namespaces, name)
@@ -613,7 +670,7 @@ def _field_names(kind: type) -> list[str]:
 
 
 def _reduce_class(kind: type) -> Any:
-    """Return a ``__reduce__`` tuple that finds a class by name; NotImplemented if pickle's will do.
+    """Return a ``__reduce__`` tuple that finds a class by name, or `_USE_DEFAULT`.
 
     For a script's class, pickle would look in ``__main__``, which in a worker is another program.
     It would also refuse a class that a reload has replaced, and overlook a change of its fields.
@@ -625,20 +682,20 @@ def _reduce_class(kind: type) -> Any:
 
     if module_of(kind) != SCRIPT:
         if not is_user_code(kind):
-            return NotImplemented  # pickle finds a library's class by itself
+            return _USE_DEFAULT  # pickle finds a library's class by itself
         if not _field_names(kind) and class_named(full_name(kind)) is None:
-            return NotImplemented  # we cannot find it either, and it has no fields to check
+            return _USE_DEFAULT  # we cannot find it either, and it has no fields to check
 
     # Loading will call `_class`, which looks the class up and compares its fields.
     return _class, (name_of(kind), _field_names(kind))
 
 
 def _reduce_function(function: Any) -> Any:
-    """Return a ``__reduce__`` tuple that finds a script's function; NotImplemented for others."""
+    """Return a ``__reduce__`` tuple that finds a script's function; `_USE_DEFAULT` for others."""
     with suppress(LookupError, AttributeError):  # pickle's own error will explain that better
         if module_of(function) == SCRIPT and _global(SCRIPT, function.__qualname__) is function:
             return _global, (SCRIPT, function.__qualname__)
-    return NotImplemented
+    return _USE_DEFAULT
 
 
 # --- what stored pickles call ---------------------------------------------------------------------

@@ -152,7 +152,9 @@ class ResultCodec(ValueCodec):
     def _draft_cbor_or_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
         can_pickle = self._secret is not None
-        late_imports = _LateImports()  # this has to be created before encoding
+
+        late_imports = _LateImports()
+        late_imports.start_recording_classes()
         try:
             data, flags = self.encode(value)
         except CannotWrite as error:
@@ -160,12 +162,11 @@ class ResultCodec(ValueCodec):
                 return self._draft_pickle(value, encoded_key)
             if isinstance(error.__cause__, WouldBeLost):
                 raise  # a pickle would have the same problem, so do not suggest one
-            reason = str(error.__cause__).partition(";")[0]  # without the advice for `Client.set`
-            raise CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}") from error
+            raise _error_suggesting_pickle(error) from error
 
         # Decoding CBOR imports nothing. So if the result has a class from a library that only this
         # call has imported, a new process can read it only as a pickle.
-        if can_pickle and late_imports.include_encoded_class():
+        if can_pickle and late_imports.has_recorded_class():
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
         return _unsigned_draft(data, flags)
@@ -175,6 +176,7 @@ class ResultCodec(ValueCodec):
         secret = self._require_secret()
         try:
             dump = pickling.dump(value, check_for_losses=self._checks_for_losses)
+            # The pickle is valid only with the same library versions, and the files that it names.
             inputs = (*_version_inputs(dump), *_output_file_inputs(dump))
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error
@@ -190,6 +192,7 @@ class ResultCodec(ValueCodec):
 
         pickled = Pickled(dump.stream, dump.arrays)
 
+        # The signature also covers the list of the result's inputs (trace), which is known later.
         def sign(trace: bytes) -> tuple[bytes | Large, int]:
             buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
             return self._assemble_entry(buffers, SIGNED)
@@ -197,10 +200,11 @@ class ResultCodec(ValueCodec):
         return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
 
     def _assemble_entry(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
-        """Leave large arrays uncopied. `Api.build_entry` joins them if not stored as a file."""
+        """Combine buffers into the data and flags to store, without copying large arrays."""
         total_bytes = sum(map(len, buffers))
         are_buffers_large = total_bytes >= len(buffers) * MIN_UNJOINED_BYTES
         if are_buffers_large and total_bytes <= self.max_entry_bytes:
+            # `Api.build_entry` joins them later, unless they are stored as a file.
             return Large(buffers, flags, may_be_entry=True), ENVELOPE
         return super()._assemble_entry(buffers, flags)
 
@@ -240,8 +244,15 @@ class ResultCodec(ValueCodec):
         return reason
 
 
+def _error_suggesting_pickle(cbor_error: CannotWrite) -> CannotWrite:
+    """Return an error that says why CBOR cannot hold a result, and how to enable pickles."""
+    # The encoder's message has the form "reason; advice", and its advice is meant for `Client.set`.
+    reason, _, _advice = str(cbor_error.__cause__).partition(";")
+    return CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}")
+
+
 class _LateImports:
-    """The modules that the running cached call has imported. Create this before encoding."""
+    """The modules that have been imported since the running cached call began."""
 
     def __init__(self) -> None:
         self._scope = current_scope.get()
@@ -249,10 +260,14 @@ class _LateImports:
         if self._scope is not None and len(sys.modules) > self._scope.modules_before:
             # `sys.modules` is in the order of the imports.
             self._modules = set(islice(sys.modules.copy(), self._scope.modules_before, None))
-            self._scope.stored_classes.clear()  # the encoder adds to this
 
-    def include_encoded_class(self) -> bool:
-        """Return whether a library's class from one of these modules has been encoded since."""
+    def start_recording_classes(self) -> None:
+        """Empty the encoder's list of the classes that it has stored, if that list is needed."""
+        if self._scope is not None and self._modules:
+            self._scope.stored_classes.clear()
+
+    def has_recorded_class(self) -> bool:
+        """Return whether the encoder has stored a library's class from one of these modules."""
         if self._scope is None or not self._modules:
             return False
         return any(
@@ -288,7 +303,8 @@ def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
     """
     scope = current_scope.get()
     call_started_at = scope.began_at if scope else time.time()
-    has_changed = partial(_has_changed_since, call_started_at - CLOCK_LAG_S)
+    earliest_file_time = call_started_at - CLOCK_LAG_S  # file times come from a coarser clock
+    has_changed = partial(_has_changed_since, earliest_file_time)
 
     texts = _strings_in(dump.texts)
     local_names = (text for text in texts if may_name_file(text) and not is_remote(text))
@@ -305,6 +321,7 @@ def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:
             yield text
             continue
 
+        # Binary data may be huge, so search only its two ends.
         head_and_tail = {text[:MAX_SEARCHED_BYTES], text[-MAX_SEARCHED_BYTES:]}
         decoded = b"\0".join(head_and_tail).decode(errors="replace")
         for candidate in _PATH_CHARACTERS().findall(decoded):

@@ -71,14 +71,19 @@ class SentinelFinder:
         A sentinel is equal only to itself, holds only scalars, and is a constant in some module.
         """
         kind: Any = type(item)
-        if id(item) not in self._global_ids or kind.__eq__ is not object.__eq__:
+        if id(item) not in self._global_ids:
             return None
+        if kind.__eq__ is not object.__eq__:
+            return None  # it is compared by value, so a copy will do
 
         attribute_types = {type(value) for value in attributes(item).values()}
         if not attribute_types <= SCALAR_TYPES:
             return None
 
-        return next((name for name in self._names_of(item) if _is_constant(item, name)), None)
+        for name in self._names_of(item):
+            if _is_constant(item, name):
+                return name
+        return None
 
     def find_generated_class(self, kind: type) -> GlobalName | None:
         """Return the path to a class that a global object has created, or None for other classes.
@@ -86,10 +91,12 @@ class SentinelFinder:
         For example, pint's ``units = UnitRegistry()`` creates the class ``units.Quantity``. The
         library's own pickle would tie the instances of that class to another registry.
         """
-        if native_base(kind) is not object or class_named(full_name(kind)) is kind:
-            return None
+        if native_base(kind) is not object:
+            return None  # it extends a built-in type
+        if class_named(full_name(kind)) is kind:
+            return None  # it is an ordinary class, which can be found by its name
 
-        # Such a class and its creator refer to each other by attributes.
+        # Look for an attribute of the class that is a global, and that refers back to the class.
         for creator in vars(kind).values():
             for module, path in self._names_of(creator):
                 is_top_level = "." not in path
@@ -117,7 +124,8 @@ class SentinelFinder:
 
         Few pickles need that, and a large project has many globals, so they are indexed only now.
         """
-        for namespace in self._namespaces[self._indexed_count :]:
+        unindexed_namespaces = self._namespaces[self._indexed_count :]
+        for namespace in unindexed_namespaces:
             for name, value in namespace.contents.items():
                 global_name = GlobalName(namespace.module, f"{namespace.prefix}{name}")
                 self._names_by_id[id(value)].append(global_name)
@@ -146,8 +154,11 @@ def _is_constant(item: Any, name: GlobalName) -> bool:
         return True
 
     kind: type = type(item)
-    has_constant_name = name.path.rpartition(".")[2].isupper()
-    return native_base(kind) is object and (has_constant_name or not attributes(item))
+    if native_base(kind) is not object:
+        return False  # it extends a built-in type, whose contents we cannot see
+
+    has_upper_case_name = name.path.rpartition(".")[2].isupper()
+    return has_upper_case_name or not attributes(item)
 
 
 def _user_modules() -> frozenset[str]:
