@@ -1,4 +1,4 @@
-"""Collects the *caveats* of a cached function during a call, and logs them as warnings at its end.
+"""Collects the warnings (*caveats*) about a cached function, and logs them at the end of a call.
 
 See docs/design/calls.md#warnings.
 """
@@ -109,8 +109,8 @@ def _format_warnings(caveats: Iterable[Caveat], max_chars: int) -> list[str]:
 
 
 def _format_within_limit(groups: Sequence[_Group], max_chars: int) -> str:
-    """Format one message in at most ``max_chars`` characters, without losing the remedy."""
-    # First name fewer and fewer subjects.
+    """Format one message in at most ``max_chars`` characters, keeping its advice."""
+    # Shorten the list of subjects, as in "a, b and 3 more", until the message fits.
     for max_subjects in range(MAX_SUBJECTS, 0, -1):
         text = _format_message(groups, max_subjects)
         if len(text) <= max_chars:

@@ -164,7 +164,7 @@ class ArgumentHasher:
         if warning is None:
             return
 
-        # The default may be all that distinguishes the functions that one factory has made.
+        # The functions that one factory makes may differ only in this default, and so share keys.
         is_from_factory = "<" in self._settings.name  # as in ``make.<locals>.price``
         if is_from_factory:
             raise self.no_key_error(argument, error) from error

@@ -134,6 +134,7 @@ class Parameters:
         self._wrapped_names = [each.name for each in inner_parameters if each.kind in _POSITIONAL]
         self._are_args_shifted = _has_shifting_wrapper(function)
 
+        # Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``.
         self.names = {*self._wrapper_signature.parameters, *self._wrapped_signature.parameters}
         unknown_names = set(ignored) - self.names
         takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in inner_parameters)
@@ -184,10 +185,10 @@ class Parameters:
             if parameter.kind is Parameter.VAR_KEYWORD:
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
-                is_passed_on_unchanged = not self._are_args_shifted and fits(
-                    self._wrapped_signature, args, kwargs
-                )
-                arguments += self._expand_star_args(name, value, position, is_passed_on_unchanged)
+                # If decorators pass ``*args`` on unchanged, the wrapped function gives their names.
+                wrapped = self._wrapped_signature
+                has_names = not self._are_args_shifted and fits(wrapped, args, kwargs)
+                arguments += self._expand_star_args(name, value, position, has_names)
         return arguments
 
     def _expand_star_args(
@@ -288,22 +289,23 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     if is_callable_object:
         function = type(wrapper).__call__
     else:
-        function = getattr(wrapper, "__func__", wrapper)
+        function = getattr(wrapper, "__func__", wrapper)  # the function behind a bound method
 
-    # Native code cannot be analyzed. Our own wrappers (`StandsFor`) pass arguments on unchanged.
-    if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
-        return False
+    if type(function) is not FunctionType:
+        return False  # native code cannot be analyzed
+    if isinstance(wrapper, StandsFor):
+        return False  # this library's own wrappers pass arguments on unchanged
 
     code = function.__code__
-    args_name = inspect.getargs(code).varargs
-    if args_name is None:
+    star_args_name = inspect.getargs(code).varargs
+    if star_args_name is None:
         return False
 
-    leading_count = code.co_argcount  # the named parameters before ``*args``
+    parameters_before_star = code.co_argcount
     if is_callable_object:
-        leading_count -= 1  # the caller does not pass ``self``
+        parameters_before_star -= 1  # the caller does not pass ``self``
 
     # Find the names under which the wrapper's code can call the function that it wraps.
     variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
     wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
-    return shifts_arguments(code, args_name, leading_count, wrapped_names)
+    return shifts_arguments(code, star_args_name, parameters_before_star, wrapped_names)

@@ -303,9 +303,9 @@ class CodeHasher:
 
 
 def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
-    """Return the reach that has done the most work on large packages, if any has met one."""
-    candidates = [reach for reach in reaches if reach.origin.large_packages]
-    return max(candidates, key=lambda reach: len(reach.summarized), default=None)
+    """Return the code that has the most hashes of large packages to share, if any uses one."""
+    candidates = [code for code in reaches if code.origin.large_packages]
+    return max(candidates, key=lambda code: len(code.summarized), default=None)
 
 
 def _accept_own_changes(outdated_code: Sequence[Reach]) -> list[Symbol]:

@@ -76,6 +76,7 @@ class ExternalInputs:
             return self._settings.parameters.by_name(call.args, call.kwargs)
 
         # The option belongs to a cached function that this one calls, with unknown arguments.
+        # Warn about that, unless the user has given this function a ``depends_on`` of its own.
         if own_option is None:
             self._settings.caveats.add(_CALLEE_NEEDS_ARGUMENTS)
         return None
@@ -162,10 +163,11 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
     Raises:
         SerializationError: An input has changed that is not a file written by the function.
     """
-    changed_symbols = [
-        symbol for symbol, digest in before.inputs.items() if after.inputs.get(symbol) != digest
-    ]
-    changed = sorted(symbol for symbol in changed_symbols if symbol.kind is not SymbolKind.FILE)
+    changed = sorted(
+        symbol
+        for symbol, digest in before.inputs.items()
+        if symbol.kind is not SymbolKind.FILE and after.inputs.get(symbol) != digest
+    )
 
     # Files are compared one by one, since the function may have written some files in a directory.
     for path in sorted({*before.files, *after.files}):

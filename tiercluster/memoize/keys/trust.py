@@ -270,7 +270,7 @@ class Trust:
 
         try:
             secret = self._api.options.secret
-            if not secret:
+            if not secret:  # none is configured, so use the one in the user's cache directory
                 directory = local_directory.LocalDirectory(local_directory.default_parent())
                 secret = LocalSecret(directory)
             return (*secret.keys(), *existing_keys(self._api.store.directory))
@@ -286,6 +286,8 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     """
     if parse_default_key(key):
         key = without_variant(key)
+
+    # The key's length marks where the key ends and the data begins.
     message = b"trace %d %b%b" % (len(key), key, data)
     return data + hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
 

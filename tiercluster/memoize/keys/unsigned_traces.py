@@ -85,21 +85,23 @@ class InputAllowlist:
     def allows(self, recorded: Input) -> bool:
         """Return whether an input is safe to check, because our own call might have recorded it.
 
-        Call this once for each input, and for directory listings first, because those permit the
-        files in them.
+        Call this once for each input, because each file may be checked only a few times. Begin with
+        the directory listings, because allowing one also allows the files in it.
         """
         name_length = len(recorded.name) + len(recorded.pattern)
-        if len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS:
+        is_oversized = len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS
+        if is_oversized:
             return False
 
         match recorded.kind:
             case Kind.FILE | Kind.OUTPUT | Kind.SIZE_AND_TIME | Kind.PRESENCE | Kind.LINK:
-                is_allowed = not recorded.pattern and self._allows_file(recorded)
-                return is_allowed and self._count_check(recorded)
+                if recorded.pattern:
+                    return False  # a single file has no glob pattern
+                return self._allows_file(recorded) and self._take_from_quota(recorded)
             case Kind.TREE:
                 return self._allows_tree(recorded)
             case Kind.LISTING:
-                return self._allows_listing(recorded) and self._count_check(recorded)
+                return self._allows_listing(recorded) and self._take_from_quota(recorded)
             case Kind.VARIABLE:
                 return os.fsdecode(recorded.name) in self._allowed_variables
             case Kind.SETTINGS | Kind.CHECKOUT:
@@ -116,8 +118,8 @@ class InputAllowlist:
     def _counts_by_kind(self) -> Counter[Kind]:
         return Counter(recorded.kind for recorded in self._inputs)
 
-    def _count_check(self, recorded: Input) -> bool:
-        """Count a check of a file or listing, and return whether it is within `MAX_REPEATS`.
+    def _take_from_quota(self, recorded: Input) -> bool:
+        """Use up one of the `MAX_REPEATS` checks of a file or listing; False if none was left.
 
         Files are counted by inode, so that an untrusted writer cannot make the reader check the
         same file over and over under different names.
@@ -204,7 +206,7 @@ class InputAllowlist:
         if path is None or not self._mentioned.directory_above(path):
             return False
         # A tree takes the same work whatever its pattern is, so all patterns count as one.
-        return self._allows_file(recorded) and self._count_check(replace(recorded, pattern=b""))
+        return self._allows_file(recorded) and self._take_from_quota(replace(recorded, pattern=b""))
 
     def _allows_listing(self, recorded: Input) -> bool:
         """Return whether our own call might list this directory with this glob pattern.

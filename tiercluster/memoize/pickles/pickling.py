@@ -328,7 +328,8 @@ class _LossCheckingPickler(_Pickler):
             return our_reduction
 
         # A data frame inside a library's object, such as a fitted model, is left to that library.
-        if id(item) in self._restored_by_library and shapes.library_name(type(item)):
+        kind: type = type(item)
+        if id(item) in self._restored_by_library and shapes.library_name(kind):
             return _USE_DEFAULT
 
         shapes.check_no_known_loss(item)
