@@ -136,6 +136,7 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
 
+    # ``split=`` names the arguments with an element for each item, and ``shared=`` the others.
     split = checked_names("split", options.get("split", ()))
     shared = checked_names("shared", options.get("shared", ()))
     in_both = sorted(name for name in split if name in shared)
@@ -251,10 +252,12 @@ class BatchedCalls(CachedCalls):
         has_deleted = False
 
         if isinstance(scheme, DefaultKeys):
+            # An item has a result for each version of the code, and their keys share a prefix.
             prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
             for prefix in prefixes or ():
                 has_deleted |= yield from self._delete_all_versions(prefix)
         else:
+            # With ``key=``, an item has a single key, like a call of an unbatched function.
             for item_args, item_kwargs in batch.arguments_per_item():
                 has_deleted |= yield from super()._delete_results(item_args, item_kwargs)
         return has_deleted
@@ -433,7 +436,7 @@ class BatchedCalls(CachedCalls):
         if mode != switches.OFF:
             lookup = yield from ignoring_bugs(self._look_up(batch, mode), self.caveats)
 
-        if lookup is None:
+        if lookup is None:  # caching is off, or the items have no keys
             return (yield from self._run_in_batches_uncached(batch))
 
         keys = lookup.keys
@@ -461,9 +464,13 @@ class BatchedCalls(CachedCalls):
     ) -> Procedure[dict[Any, Row]]:
         """Run the function on the uncached items, in batches. Return the rows of all items by key.
 
-        Equal items have the same key, and are computed only once.
+        Args:
+            batch: The arguments of the user's whole call.
+            keys: The key of each item. Equal items have the same key, and are computed only once.
+            cached_rows: The results that are known already, by key.
+            mode: Whether caching is on, off or refreshing.
         """
-        index_by_key = {key: index for index, key in enumerate(keys)}
+        index_by_key = {key: index for index, key in enumerate(keys)}  # without duplicates
         missing_keys = [key for key in index_by_key if key not in cached_rows]
         batch_size = self._batching.batch_size
 
@@ -493,7 +500,10 @@ class BatchedCalls(CachedCalls):
     # --- reading rows -----------------------------------------------------------------------------
 
     def _look_up(self, batch: Batch, mode: str) -> Procedure[_Lookup | None]:
-        """Derive the items' keys and read their cached rows; None if the items have no keys."""
+        """Derive a cache key for each item, and read the results that are cached under them.
+
+        Return None if the items cannot be cached, for example because one cannot be hashed.
+        """
         started_at = monotonic()
         keys = yield from self._try_deriving_key(self._derive_keys(batch))
         if keys is None:
@@ -504,7 +514,8 @@ class BatchedCalls(CachedCalls):
         if is_watched():
             record_files(shared_call.including(item_calls).keyed_paths)
 
-        distinct_calls = list({call.key: call for call in item_calls}.values())
+        call_by_key = {call.key: call for call in item_calls}
+        distinct_calls = list(call_by_key.values())
         has_repeated_items = len(distinct_calls) < len(item_calls)
         if has_repeated_items:
             self._warn_if_function_is_random(item_calls[0])
@@ -520,7 +531,9 @@ class BatchedCalls(CachedCalls):
 
         has_misses = len(cached_rows) < len(distinct_calls)
         if has_misses:
-            yield from self._try_deriving_key(self._add_rows_from_former_names(batch, lookup))
+            # A script may have stored the other rows before its project was renamed.
+            add_older_rows = self._add_rows_from_former_names(batch, lookup)
+            yield from self._try_deriving_key(add_older_rows)
             yield from self._report_misses(lookup)
         return lookup
 
@@ -529,22 +542,16 @@ class BatchedCalls(CachedCalls):
 
         For example, a user who calls ``sample(["a", "a"])`` expects two different samples.
         """
-        # Collect the globals that the function uses, directly or through its helpers.
-        used_names = set[str]()
-        for reachable_code in call.reaches:
-            for function in reachable_code.definitions.functions:
-                used_names |= _global_names(function)
-
-        used_random_sources = _RANDOM_SOURCES & used_names
-        for source in sorted(used_random_sources):
-            if not self.tracking.is_untracked(source):
-                caveat = Caveat(
-                    "gives equal items one result, although it uses {}",
-                    subject=source,
-                    remedy="For several samples, pair each item with a number",
-                    name=source,
-                )
-                self.caveats.add(caveat)
+        for source in _find_random_sources(call):
+            if self.tracking.is_untracked(source):  # the user has silenced this warning
+                continue
+            caveat = Caveat(
+                "gives equal items one result, although it uses {}",
+                subject=source,
+                remedy="For several samples, pair each item with a number",
+                name=source,
+            )
+            self.caveats.add(caveat)
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
         """Add the rows to ``lookup`` that a script has stored before its project was renamed."""
@@ -576,12 +583,13 @@ class BatchedCalls(CachedCalls):
                 return
 
     def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
-        """Read the cached rows by key, in bulk reads whose size adapts to their speed.
+        """Return the cached result rows of these items by key, and count them as hits.
 
         Args:
             calls: A call for each item, with its key.
             called_at: The monotonic time at which the lookup began, for the statistics.
         """
+        # Read in bulk, adapting the number of items per request to how long the last one took.
         values: dict[Key, Any] = {}
         read_size = MIN_READ_SIZE
         position = 0
@@ -591,7 +599,8 @@ class BatchedCalls(CachedCalls):
 
             started_at = monotonic()
             hit_count = yield from self._read_chunk(chunk, into=values)
-            read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
+            elapsed_s = monotonic() - started_at
+            read_size = self._next_read_size(read_size, hit_count, elapsed_s)
 
         # A custom key may hold a value that some other code has stored, which counts as a miss.
         cached_rows = {key: value for key, value in values.items() if rows.is_row(value)}
@@ -608,18 +617,26 @@ class BatchedCalls(CachedCalls):
         read = self._api.get_many([call.key for call in calls], into)
         yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
 
-        # A call that has missed may have a result under one of its alternative keys (variants).
-        hit_count = len(into) - size_before
-        if hit_count < len(calls):
+        has_misses = len(into) - size_before < len(calls)
+        if has_misses:
             yield from self._variants.detect_variants(calls)
+
+        # A call that has missed may have a result under one of its alternative keys (variants).
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
-            choices = yield from self._variants.choose(missed_calls)
-            for call, choice in zip(missed_calls, choices, strict=True):
-                if choice.cached is not None:
-                    into[call.key] = choice.cached.value
+            variant_values = yield from self._read_variants(missed_calls)
+            into.update(variant_values)
 
         return len(into) - size_before
+
+    def _read_variants(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
+        """Return the usable results under the calls' alternative keys, by the calls' main keys."""
+        choices = yield from self._variants.choose(calls)
+        return {
+            call.key: choice.cached.value
+            for call, choice in zip(calls, choices, strict=True)
+            if choice.cached is not None
+        }
 
     def _next_read_size(self, read_size: int, hit_count: int, elapsed_s: float) -> int:
         """Halve the number of items per read after a slow read, and double it after a quick one."""
@@ -700,8 +717,8 @@ class BatchedCalls(CachedCalls):
         if have_imports_changed_keys:
             return (yield from self._look_up_again(batch, missed_keys, mode))
 
-        # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
-        # last run of the program, too, so that run's results are under the new keys.
+        # The keys differ if an earlier batch has changed an argument, as ``model.eval()`` does. The
+        # same happened when the program last ran, so the results may be cached under the new keys.
         cached_rows: dict[Key, Row] = {}
         current_keys = [call.key for call in item_calls]
         if mode == switches.ON and current_keys != missed_keys:
@@ -753,12 +770,7 @@ class BatchedCalls(CachedCalls):
             whole_call: A call with the inputs of all items in the batch.
             item_calls: A call for each item, with its key.
         """
-        # Another thread may have changed an argument while the keys were being reserved. Default
-        # keys are checked after the run anyway, but custom keys must be checked now.
-        scheme = self._keys.scheme
-        are_keys_current = True
-        if not isinstance(scheme, DefaultKeys):
-            are_keys_current = all(scheme.is_unchanged(call) for call in item_calls)
+        are_keys_current = self._are_keys_still_valid(item_calls)
 
         run = begin_run(self._keys, whole_call)
         stopwatch = Stopwatch(is_thorough=whole_call.check_s > NOTICEABLE_CHECK_S)
@@ -783,12 +795,20 @@ class BatchedCalls(CachedCalls):
             busy_s=None if busy_s is None else busy_s / len(item_calls),
         )
 
+    def _are_keys_still_valid(self, item_calls: list[Call]) -> bool:
+        """Return False if another thread has changed an argument since the keys were derived."""
+        scheme = self._keys.scheme
+        if isinstance(scheme, DefaultKeys):  # these keys are checked after the run anyway
+            return True
+        return all(scheme.is_unchanged(call) for call in item_calls)
+
     def _split_result(self, result: Any, batch: Batch) -> list[Row]:
         """Split the function's result into a row for each item, or raise `Unsplittable`."""
         split_values = [argument.value for argument in batch.split_arguments]
         result_rows = rows.split(result, batch.items, split_values, self._keys.name)
 
-        # An item's position would be different in another batch, so it must not be cached.
+        # A result such as ``{"id": i}`` from ``enumerate(items)`` would be different in another
+        # batch, so it must not be cached. A single row is too little to recognize that by.
         if len(result_rows) > 1:
             uses_enumerate = "enumerate" in _global_names(innermost(self._function))
             if uses_enumerate and rows.contain_batch_positions(result_rows, batch.items):
@@ -810,14 +830,8 @@ class BatchedCalls(CachedCalls):
             item_metadata: The metadata for each item; None if its key could not be reserved.
             total_missing: The number of uncached items in the user's whole call.
         """
-        # Costly results are also written to disk. One item may take only milliseconds, so this
-        # goes by the cost of the whole call.
-        persist = self._caching.persist
-        whole_call_cost_s = run.cost_s * total_missing
-        if self._api.persists(persist, whole_call_cost_s):
-            persist = True
-
-        are_inputs_unchanged = bool(run.traces)
+        persist = self._persist_option(whole_call_cost_s=run.cost_s * total_missing)
+        are_inputs_unchanged = bool(run.traces)  # a run that changed an input has no traces
 
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
@@ -837,6 +851,15 @@ class BatchedCalls(CachedCalls):
             results.append(Storable(row, item_calls[index], metadata))
         return results
 
+    def _persist_option(self, whole_call_cost_s: float) -> bool | None:
+        """Return True if the rows are costly enough to keep on disk; otherwise the user's option.
+
+        One item may take only milliseconds, so this goes by the cost of the whole call.
+        """
+        if self._api.persists(self._caching.persist, whole_call_cost_s):
+            return True
+        return self._caching.persist
+
 
 def _ambiguous_argument_warning(name: str) -> Caveat:
     return Caveat(
@@ -844,6 +867,15 @@ def _ambiguous_argument_warning(name: str) -> Caveat:
         subject=f"the argument {name}",
         remedy=f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
     )
+
+
+def _find_random_sources(call: Call) -> list[str]:
+    """Return the unseeded sources of randomness that a function or any of its helpers uses."""
+    used_names = set[str]()
+    for reachable_code in call.reaches:
+        for function in reachable_code.definitions.functions:
+            used_names |= _global_names(function)
+    return sorted(_RANDOM_SOURCES & used_names)
 
 
 def _global_names(function: Any) -> set[str]:
@@ -867,7 +899,8 @@ def _build_item_traces(
     except ChangedArgument:
         return []
 
-    if call_after_run.files != whole_call.files:
+    has_written_input_files = call_after_run.files != whole_call.files
+    if has_written_input_files:
         raise SerializationError(
             "it has written files that are in its key; pass outputs as strings"
         )
@@ -883,7 +916,7 @@ def _rows_in_order(rows_by_key: Mapping[Any, Row], keys: Sequence[Any]) -> list[
     seen_keys = set()
     for key in keys:
         row = rows_by_key[key]
-        # The rows of arrays and tables need no copy here, because joining them copies them.
+        # Only the elements of a list or tuple need a copy. Joining arrays or tables copies them.
         if key in seen_keys and rows.is_from_sequence(row):
             with suppress(Exception):  # a value that cannot be copied is shared instead
                 row = deepcopy(row)

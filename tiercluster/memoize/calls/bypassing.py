@@ -1,4 +1,4 @@
-"""Bypasses the cache, or warns, if checking a function's inputs takes longer than running it.
+"""Stops caching a function, or warns, if hashing (*checking*) its inputs takes longer than a run.
 
 This module takes the measurements, reads and writes the catalog, and warns. `payoff` decides.
 """
@@ -66,7 +66,8 @@ def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
     if not is_nested:
         return Payoff()
 
-    # The id makes a notebook cell that is run again start afresh, although its code is equal.
+    # Running a notebook cell again creates a new but equal code object. The id tells the two apart,
+    # so that the measurements start afresh.
     definition = (code, id(code), options)
     payoff = _nested_payoffs.get(definition) or Payoff()
     _nested_payoffs.put(definition, payoff)
@@ -149,7 +150,8 @@ class PayoffMonitor:
             consecutive_slow_checks = self._payoff.extend_streak(check)
             have_moderate_checks_added_up = self._payoff.add_moderate_check(call.check_s)
 
-        # Repeated slow checks may soon turn caching off, which is wrong for a function that waits.
+        # Repeated slow checks may soon turn caching off. Prevent that if the function has waited
+        # for long, since it may be calling a paid service.
         if is_slow_again and check.run is not None:
             yield from self._forbid_bypass_after_long_wait(check.run)
 
@@ -209,15 +211,15 @@ class PayoffMonitor:
 
     def _try_to_bypass(self, call: Call) -> Procedure[None]:
         """Stop caching, unless the run times that other processes recorded speak against it."""
-        limits = yield from self._catalog.read_bypass_limits()
+        shared_limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)
 
         # A slow run in any process raises the time that must be wasted before caching stops.
         payoff = self._payoff
         with fork_lock():
-            payoff.is_bypass_forbidden |= limits.is_forbidden
+            payoff.is_bypass_forbidden |= shared_limits.is_forbidden
             payoff.record_runs(recorded_runs)
-            payoff.raise_threshold(limits.threshold_s)
+            payoff.raise_threshold(shared_limits.threshold_s)
             payoff.bypass_if_losing()
 
         if self.should_bypass():

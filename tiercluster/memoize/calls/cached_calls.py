@@ -1,4 +1,6 @@
-"""Calls of a cached function, written as generators that yield their I/O steps to the client.
+"""Implements the calls of a cached function: read the cache, and on a miss, compute and store.
+
+The methods are generators that yield their I/O steps, so that sync and async clients share them.
 
     hit, fresh ------------> return the result
     hit, past its TTL -----> ask for the lock --granted--> recompute, store, return the new result
@@ -330,9 +332,10 @@ class CachedCalls:
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Procedure[Any]:
         """Return the cached result, or raise `NotCached` instead of running the function."""
-        # A `cached_off` or `cached_refresh` block forbids reading the cache, so there is no hit.
-        if switches.mode_of_block() is None:
-            with suppress(FunctionFailed):  # raised by `_fail_instead_of_running` on a miss
+        may_read_cache = switches.mode_of_block() is None  # not in `cached_off`, `cached_refresh`
+        if may_read_cache:
+            # Make a normal call, but raise FunctionFailed at the step that would run the function.
+            with suppress(FunctionFailed):
                 call = self._call_in_mode(args, kwargs, switches.ON)
                 return (yield from intercepted(call, Compute, _fail_instead_of_running))
 
@@ -471,7 +474,7 @@ class CachedCalls:
         """Return the call for these arguments, with its complete key."""
         return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
 
-    def _with_lazy_imports_in_key(self, call: Call) -> Procedure[Call]:
+    def _add_lazy_imports_to_key(self, call: Call) -> Procedure[Call]:
         """Extend the key by the modules that an earlier run imported inside the function."""
         return repeat_earlier_imports(self._keys, self._catalog, call)
 
@@ -523,25 +526,23 @@ class CachedCalls:
         """
         # If the function imports modules when it runs, its result is stored under a key that
         # includes their code. Start over with that key.
-        is_first_lookup = call.variant == 0
-        if is_first_lookup:
-            extended_call = yield from self._try_deriving_key(self._with_lazy_imports_in_key(call))
-            if extended_call is not None and extended_call.key != call.key:
-                record_files(extended_call.keyed_paths)
-                return (yield from self._get_or_compute(extended_call, started_at))
+        call_with_imports = yield from self._find_key_with_lazy_imports(call)
+        if call_with_imports is not None:
+            record_files(call_with_imports.keyed_paths)
+            return (yield from self._get_or_compute(call_with_imports, started_at))
 
         # A call can have several results (variants), for different files or environments. The
         # store lets a read reserve the key only if there are none.
         may_have_variants = not claim.is_owned
         if may_have_variants:
-            variant_call, cached = yield from self._choose_variant(call, claim)
-            if cached is not None:
-                if self._stale_s and variant_call.variant > call.variant:
+            choice = yield from self._choose_variant(call, claim)
+            if choice.cached is not None:
+                if self._stale_s and choice.call.variant > call.variant:
                     # Read it again with its TTL, since it may be due for renewal.
-                    return (yield from self._get_or_compute(variant_call, started_at))
-                self._count_hit(variant_call, started_at)
-                return cached.value
-            call = variant_call
+                    return (yield from self._get_or_compute(choice.call, started_at))
+                self._count_hit(choice.call, started_at)
+                return choice.cached.value
+            call = choice.call
 
         # A script may have stored the result before its project was renamed.
         cached = yield from self._read_under_former_names(call, started_at)
@@ -551,21 +552,35 @@ class CachedCalls:
 
         return (yield from self._compute_missing(call, claim, started_at, deadline))
 
+    def _find_key_with_lazy_imports(self, call: Call) -> Procedure[Call | None]:
+        """Return the call with a key that also covers the modules imported inside the function.
+
+        Return None if that would not change the key.
+        """
+        is_first_lookup = call.variant == 0
+        if not is_first_lookup:  # the first lookup of this call has done so already
+            return None
+
+        extended_call = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
+        if extended_call is None or extended_call.key == call.key:
+            return None
+        return extended_call
+
     def _choose_variant(self, call: Call, claim: Claim) -> Procedure[Choice]:
         """After a miss, look among the call's other results for one that is usable here.
 
         A call can have several results (variants), for different files or environments. If none
         is usable, the returned `Choice` says under which key to store a new one.
         """
+        # The read that missed has also tried to reserve the key, except with a lock or while the
+        # key may still change. The store refuses that reservation if the call has a variant.
         has_tried_to_reserve_key = not (self._lock or call.awaited_modules)
-        if has_tried_to_reserve_key:
-            # Unless the request itself failed, the store has refused because a variant exists.
-            has_variants = not claim.has_failed
-        else:
-            has_variants = False
+        was_reservation_refused = has_tried_to_reserve_key and not claim.has_failed
+
+        if not has_tried_to_reserve_key:
             yield from self._variants.detect_variants([call])
 
-        (choice,) = yield from self._variants.choose([call], force_search=has_variants)
+        (choice,) = yield from self._variants.choose([call], force_search=was_reservation_refused)
         return choice
 
     def _compute_missing(
@@ -587,6 +602,7 @@ class CachedCalls:
     def _new_loader(
         self, call: Call, claim: Claim | None = None, mode: str = switches.ON
     ) -> CallLoader:
+        """Return a loader whose result is kept for its TTL, plus the ``stale`` period."""
         ttl_s = self._ttl_s
         if ttl_s is not None and ttl_s > 0:
             ttl_s += self._stale_s
@@ -646,7 +662,8 @@ class CachedCalls:
             # Keep the lock until it expires, so that other callers go on using the cached result
             # instead of each running a function that is failing.
             cache_lock.let_expire()
-            # Callers that miss once the result has expired must not wait for that lock, though.
+
+            # With ``lock=``, callers that miss would wait for that lock. Tell them not to.
             if self._lock:
                 with suppress(TierclusterError):
                     yield from mark_failure(self._api, loader.encoded_key, cache_lock, lock.ttl_s)
@@ -662,7 +679,7 @@ class CachedCalls:
         encoded_key = self._api.space.encode_key(loader.call.key)
         read = self._read_with_ttl(encoded_key, self._api.fetch)
         current = yield from self._api.or_recompute(read)
-        if current is not None and current.ttl_s > stale.ttl_s:
+        if current is not None and current.ttl_s > stale.ttl_s:  # a longer TTL means a new result
             return Outcome(current.value, Status.ALREADY_CACHED)
         return (yield from loader.compute_and_store(lock_state))
 
@@ -674,52 +691,63 @@ class CachedCalls:
 
     def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         """Run the function and replace its cached result, or just delete that if caching is off."""
-        call = None
-        if mode != switches.OFF:
-            call = yield from self._try_deriving_key(self._derive_call(args, kwargs))
+        if mode == switches.OFF:
+            return (yield from self._invalidate_and_run_uncached(args, kwargs))
 
-        if call is None:  # caching is off, or the call has no key
-            yield from self.invalidate(args, kwargs)
-            return (yield from self._run_uncached(args, kwargs))
+        derive_key = self._derive_call(args, kwargs)
+        call = yield from self._try_deriving_key(derive_key)
+        if call is None:  # these arguments have no key, so the new result cannot be stored
+            return (yield from self._invalidate_and_run_uncached(args, kwargs))
 
-        record_files(call.keyed_paths)  # a cached function that calls this one depends on them too
-        has_default_key = bool(call.group)
-        return (yield from self._recompute(call, delete_other_versions=has_default_key))
+        # If another cached function is calling this one, its result depends on these files too.
+        record_files(call.keyed_paths)
+
+        # Only a default key changes with the code, and so may have results of other code versions.
+        return (yield from self._recompute(call, delete_other_versions=_has_default_key(call)))
+
+    def _invalidate_and_run_uncached(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Procedure[Any]:
+        yield from self.invalidate(args, kwargs)
+        return (yield from self._run_uncached(args, kwargs))
 
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function and replace the call's result, so that no older result can survive.
 
-        The difficulty is a run that began earlier and is still going on. Its key can change before
-        it stores its result, for example if the function writes one of its own input files.
-        Deleting the key that such a run has reserved prevents it from storing anything.
+        Another run of the same call may have begun earlier, and still be going on. It has reserved
+        a key for its result, and deleting that key prevents it from storing anything. But its key
+        can change on the way, for example if the function writes one of its own input files. In
+        that case, all keys for these arguments are deleted.
         """
-        extended_call = yield from self._try_deriving_key(self._with_lazy_imports_in_key(call))
+        extended_call = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
         if extended_call is not None:
             call = extended_call
 
         # Stop the earlier runs that began under another key, and may end under ours.
         can_key_change = _can_key_change(call)
+        common_key_prefix = call.group
         if delete_other_versions or can_key_change:
-            yield from self._delete_all_versions(call.group, except_key=call.key)
+            yield from self._delete_all_versions(common_key_prefix, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
         loader = self._new_loader(call, mode=switches.REFRESH)
-        outcome = yield from loader.compute_and_store(LockState())
+        without_lock = LockState()
+        outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
 
-        # An earlier run that began under our key may have ended under another. It would have
-        # removed our reservation in doing so, which shows in our result not being stored.
+        # If our result was refused, an earlier run may have moved from our key to another one, and
+        # stored its outdated result there.
         if can_key_change and outcome.status is not Status.STORED:
-            yield from self._delete_all_versions(call.group)
+            yield from self._delete_all_versions(common_key_prefix)
         return outcome.value
 
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
     ) -> Procedure[None]:
-        """Delete the stored results of these calls that a refresh has not overwritten.
+        """After a refresh, delete the old results that it has not overwritten.
 
-        These are the results whose replacement was not stored, and the calls' variants for other
-        files or environments. They may come from a run that began before this one.
+        An old result remains if the new one could not be stored. A call may also have further
+        results (variants) for other files or environments, which are just as outdated.
         """
         other_variant_keys = [
             key for call in calls for key in self._variants.keys_of_later_variants(call)
@@ -730,11 +758,11 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
-        # A delete that makes up for a failed write counts as an invalidation, and is recorded as
-        # one. Otherwise the new results are in place, and a plain delete of the others is enough.
         if unreplaced_keys:
+            # Some calls are left without a result, so record this as an invalidation.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys)
         elif other_variant_keys:
+            # All new results are in place, so a plain delete of the others is enough.
             yield from self._api.or_recompute(self._api.delete_many(other_variant_keys))
 
     # --- deleting ---------------------------------------------------------------------------------
@@ -768,39 +796,54 @@ class CachedCalls:
         return bool(deleted_keys)
 
     def _delete_keys(self, keys: Sequence[Key]) -> Procedure[bool]:
+        """Delete these keys, record that for `explain`, and return whether any of them existed."""
         delete = DeleteOp(self._api.space.encode_keys(keys))
-        yield from self._api.or_miss(
-            self._api.unconfirmed.write_or_invalidate(delete), fallback=None
-        )
+        send_delete = self._api.unconfirmed.write_or_invalidate(delete)
+        yield from self._api.or_miss(send_delete, fallback=None)
+
         deleted_keys = list(compress(keys, delete.found))
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
 
     def prune(self, older_than: Duration, *, is_dry: bool) -> Procedure[int]:
-        """Delete the results of code versions that have long been unused, and count them."""
-        unused_s = period("older_than", older_than)
-        # Report the pending hits first, because they show which versions are in use.
+        """Delete the results of old versions of the function's code, and return their number.
+
+        Args:
+            older_than: How long a version must have been unused, as in ``"30d"``.
+            is_dry: Only count the results, without deleting them.
+        """
+        min_unused_seconds = period("older_than", older_than)
+        count = yield from self._prune_under_current_name(min_unused_seconds, is_dry=is_dry)
+
+        # Keys contain the project's name, so results from before a renaming are pruned separately.
+        former_names = yield from self._former_names.find()
+        for former_function in self._as_previously_named(former_names):
+            count += yield from former_function.prune(older_than, is_dry=is_dry)
+        return count
+
+    def _prune_under_current_name(self, min_unused_s: float, *, is_dry: bool) -> Procedure[int]:
+        """Delete the results of code versions unused for this long, and return their number."""
+        # Hits are reported with a delay. Send them now, or a version in use might look unused.
         yield from self._hits.report(self._api.options.timeout)
 
         pruning = Pruning(self._api, self._keys.prefix)
-        count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
-        self._catalog.forget_version()  # its description may be gone, and must be stored again
+        current_version = self._keys.scheme.version()
+        count = yield from pruning.run(min_unused_s, is_dry=is_dry, current=current_version)
 
-        # A script may also have results from before its project was renamed.
-        former_names = yield from self._former_names.find()
-        for former in self._under_names(former_names):
-            count += yield from former.prune(older_than, is_dry=is_dry)
+        # Pruning may have deleted the description of our version. Have it stored again.
+        self._catalog.forget_version()
         return count
 
     def clear(self) -> Procedure[None]:
-        """Delete all results of the function, and their records."""
+        """Delete all results of the function, and the records that describe them in listings."""
         with self._former_names.revoking_on_failure():
             yield from self._clear_results()
             yield from self._catalog.clear()
 
+            # Keys contain the project's name, so results from before a renaming have other keys.
             former_names = yield from self._former_names.revoke_other_copies()
-            for former in self._under_names(former_names):
-                yield from former.clear()
+            for former_function in self._as_previously_named(former_names):
+                yield from former_function.clear()
         self._former_names.reset()
 
     def _clear_results(self) -> Procedure[int]:
@@ -826,7 +869,7 @@ class CachedCalls:
 
         try:
             call = yield from self._derive_call(args, kwargs)
-            call = yield from self._with_lazy_imports_in_key(call)
+            call = yield from self._add_lazy_imports_to_key(call)
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
@@ -855,13 +898,13 @@ class CachedCalls:
         """List the function's stored results."""
         results = yield from self._catalog.list_results(self._keys.scheme.version())
         former_names = yield from self._former_names.find()
-        for former in self._under_names(former_names):
+        for former in self._as_previously_named(former_names):
             results += yield from former.results()
         return Table(RESULT_HEADINGS, results)
 
     # --- the former names of a script (see `former_names`) ----------------------------------------
 
-    def _under_names(self, names: Sequence[Home]) -> list[Self]:
+    def _as_previously_named(self, names: Sequence[Home]) -> list[Self]:
         """Return this function as it was under each former name, only for reads and deletes."""
         for name in names:
             if name not in self._by_former_name:
@@ -876,14 +919,14 @@ class CachedCalls:
         if self._stale_s:  # a result under a former name would never be renewed
             return []
         names = yield from self._former_names.find()
-        return self._under_names(names)
+        return self._as_previously_named(names)
 
     def _find_under_former_names_after_miss(self) -> Procedure[list[Self]]:
         """Like `_find_under_former_names`, but also register the script's current name."""
         if self._stale_s:
             return []
         names = yield from self._former_names.find_after_miss()
-        return self._under_names(names) if names else []
+        return self._as_previously_named(names) if names else []
 
     def _read_under_former_names(self, call: Call, started_at: float) -> Procedure[Just | None]:
         """Return the result that a script has stored for this call under a former name, if any."""
@@ -899,7 +942,7 @@ class CachedCalls:
         self, args: Sequence[Any], kwargs: Mapping[str, Any], started_at: float
     ) -> Procedure[Just | None]:
         call = yield from self._derive_call(args, kwargs)
-        call = yield from self._with_lazy_imports_in_key(call)
+        call = yield from self._add_lazy_imports_to_key(call)
         (choice,) = yield from self._variants.choose([call], force_search=True)
         if choice.cached is not None:
             self._count_hit(choice.call, started_at)
@@ -911,7 +954,7 @@ class CachedCalls:
         """Make sure that no copy of a script still finds an old result under a former name."""
         names = yield from self._api.or_miss(self._former_names.revoke_other_copies(), fallback=[])
         had_result = False
-        for former in self._under_names(names):
+        for former in self._as_previously_named(names):
             had_result |= yield from former.invalidate(tuple(args), dict(kwargs))
         return had_result
 
@@ -939,6 +982,18 @@ class Decorated(NamedTuple):
     caching: Caching
     context: StoreContext
     costly_misses: CostlyMisses
+
+
+class _TimedResult(NamedTuple):
+    """What a function has returned, and how long it ran.
+
+    Attributes:
+        busy_s: The time that it would take on an idle machine; None if it mostly waited.
+    """
+
+    value: Any
+    cost_s: float
+    busy_s: float | None
 
 
 class CallLoader:
@@ -1039,7 +1094,8 @@ class CallLoader:
         except (UncheckableInput, SerializationError):  # there is no new key, so keep the old one
             return False
 
-        # A call has several numbered keys (variants). Keep the number, to compare like with like.
+        # A key ends in a number that tells several results of one call apart. Give the new key the
+        # same number, so that the keys differ only if the inputs do.
         new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
         if new_call.key == old_call.key:
             return False
@@ -1053,38 +1109,46 @@ class CallLoader:
 
         ``metadata`` is None if the key could not be reserved, or the tags could not be read.
         """
-        call = self.call
         are_inputs_unchanged = self._is_key_still_valid(lock_state)
-        run = begin_run(self._keys, call)
+        run = begin_run(self._keys, self.call)
+        timed = yield from self._run_and_time(run, lock_state)
+
+        if metadata is None:
+            return Outcome(timed.value, Status.UNPREPARED)
+        reason = reason_not_to_store(self._decorated, timed.value, are_inputs_unchanged)
+        if reason is not None:
+            return Outcome(timed.value, Status.NOT_STORED, reason)
+
+        # The trace lists the files and variables that the function used, for later hits to check.
+        try:
+            call_after_run = yield from self._check_inputs_after_run(run)
+            (trace,) = yield from run.build_traces(call_after_run, timed.value)
+        except TierclusterError as error:
+            return self._context.report_not_stored(timed.value, error)
+
+        if self._mode == switches.ON:  # a refresh is meant to recompute, so it needs no warning
+            yield from self._decorated.costly_misses.warn_if_recomputed([self.call], timed.cost_s)
+
+        metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
+        return Storable(timed.value, call_after_run, metadata)
+
+    def _run_and_time(self, run: Run, lock_state: LockState) -> Procedure[_TimedResult]:
+        """Call the user's function, and measure how long it takes."""
+        call = self.call
         function = partial(self._decorated.function, *call.args, **call.kwargs)
 
         # If the key was slow to derive, a precise run time is needed to tell whether caching pays.
-        stopwatch = Stopwatch(is_thorough=call.check_s > NOTICEABLE_CHECK_S)
+        was_key_slow = call.check_s > NOTICEABLE_CHECK_S
+        stopwatch = Stopwatch(is_thorough=was_key_slow)
+
         started_at = monotonic()
         with lock_state.while_function_runs():
             value = yield from run.compute(Compute(function))
-        cost_s = monotonic() - started_at
-        busy_s = stopwatch.busy_s(cost_s)  # the time that it would take on an idle machine
-        call.run_times = cost_s, busy_s
+        elapsed_s = monotonic() - started_at
+        busy_s = stopwatch.busy_s(elapsed_s)
 
-        if metadata is None:
-            return Outcome(value, Status.UNPREPARED)
-        reason = reason_not_to_store(self._decorated, value, are_inputs_unchanged)
-        if reason is not None:
-            return Outcome(value, Status.NOT_STORED, reason)
-
-        # Build the trace: the files and variables that the function used, for later hits to check.
-        try:
-            call_after_run = yield from self._check_inputs_after_run(run)
-            (trace,) = yield from run.build_traces(call_after_run, value)
-        except TierclusterError as error:
-            return self._context.report_not_stored(value, error)
-
-        if self._mode == switches.ON:  # a refresh is meant to recompute, so it needs no warning
-            yield from self._decorated.costly_misses.warn_if_recomputed([call], cost_s)
-
-        metadata = metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace)
-        return Storable(value, call_after_run, metadata)
+        call.run_times = elapsed_s, busy_s  # `PayoffMonitor` reads them when the call has ended
+        return _TimedResult(value, cost_s=elapsed_s, busy_s=busy_s)
 
     def _is_key_still_valid(self, lock_state: LockState) -> bool:
         """Return False if another thread or task has changed an argument since the key was derived.
@@ -1093,8 +1157,8 @@ class CallLoader:
         wait for the lock. An argument could be changed during that wait, and changed back during
         the run.
         """
-        has_default_key = bool(self.call.group)
-        if has_default_key and lock_state.cache_lock is None:
+        may_have_waited_for_lock = lock_state.cache_lock is not None
+        if _has_default_key(self.call) and not may_have_waited_for_lock:
             return True
         return self._keys.scheme.is_unchanged(self.call)
 
@@ -1105,6 +1169,11 @@ class CallLoader:
         except ImportedLate as late:
             yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
             return (yield from run.add_late_imports_to_key(late))
+
+
+def _has_default_key(call: Call) -> bool:
+    """Return whether a call's key was derived from its inputs, rather than given by ``key=``."""
+    return bool(call.group)
 
 
 def _can_key_change(call: Call) -> bool:

@@ -1,4 +1,4 @@
-"""A *claim* reserves a key while its result is computed, so that an invalidation is not undone.
+"""Reserves (*claims*) a cache key while its value is computed, so no invalidation is undone.
 
 Before computing, a caller *claims* the key: it notes the version of the key's entry, and if there
 is no entry, adds a placeholder that reads as a miss. The result is stored by compare-and-set on
@@ -217,7 +217,7 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
             return
 
         if is_exclusive:
-            # The caller has just missed these keys while holding the lock, so it cannot use them.
+            # The caller holds the lock and has just missed, so these entries are unusable to it.
             yield from _claim_unusable_entries(with_existing_entry)
         else:
             yield from _share_existing_entries(api, with_existing_entry)
@@ -232,17 +232,18 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Store a placeholder for each claim under one of the unused keys that its call can have."""
+    remaining = claims
     for _ in range(CLAIM_TRIES):
-        yield from _request_free_variants(api, claims)
-        requested = _in_state(State.REQUESTED, claims)
-        if requested:
-            yield from _write_placeholders(Mode.ADD, requested)
+        yield from _request_free_variants(api, remaining)
+        with_free_key = _in_state(State.REQUESTED, remaining)
+        if with_free_key:
+            yield from _write_placeholders(Mode.ADD, with_free_key)
 
-        # Try again for the claims whose free key another caller has taken first.
-        claims = _in_state(State.REQUESTED, claims)
-        if not claims:
+        # A claim is still REQUESTED if another caller has taken its free key first. Try another.
+        remaining = _in_state(State.REQUESTED, remaining)
+        if not remaining:
             return
-        _set_state(State.UNCLAIMED, claims)
+        _set_state(State.UNCLAIMED, remaining)
 
 
 def _request_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
@@ -311,25 +312,34 @@ def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
 
     evicted_large_results = []
     for index, claim in enumerate(claims):
-        header = peek.heads[index]
-        flags = peek.flags[index]
-        version = peek.versions[index]  # 0 if the entry has been deleted meanwhile
+        has_lost_parts = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
+        if has_lost_parts:
+            evicted_large_results.append(claim)
+            continue
 
-        # The entry of a large result is only a manifest, which lists its parts. It outlives evicted
-        # parts for a while. If it expired while we compute, our compare-and-set would fail.
-        if is_manifest(header, flags) and not _outlasts_computation(peek.ttls[index]):
-            has_all_parts = yield from api.exists(claim.key)
-            if not has_all_parts:
-                evicted_large_results.append(claim)
-                continue
-
-        if version:
+        version = peek.versions[index]
+        still_exists = version != 0
+        if still_exists:
             claim.version = version
-            claim.is_contended = is_claim(header, flags)  # it is another caller's placeholder
+            claim.is_contended = is_claim(peek.heads[index], peek.flags[index])
             claim.state = State.SHARED
 
     if evicted_large_results:
         yield from _claim_unusable_entries(evicted_large_results)
+
+
+def _is_expiring_with_lost_parts(api: Api, key: Key, peek: PeekOp, index: int) -> Procedure[bool]:
+    """Return whether a peeked entry is the remnant of a large result, and will soon expire.
+
+    The entry of a large result is only a manifest, which lists its parts. It outlives evicted parts
+    for a while. If it expired while we compute, our compare-and-set on its version would fail.
+    """
+    is_large_result = is_manifest(peek.heads[index], peek.flags[index])
+    if not is_large_result or _outlasts_computation(peek.ttls[index]):
+        return False
+
+    has_all_parts = yield from api.exists(key)
+    return not has_all_parts
 
 
 def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
@@ -433,15 +443,23 @@ def store(
     Raises:
         Unavailable: The store has no room, or cannot be reached.
     """
-    claim, data, flags, record = entries[0]
-    if not isinstance(data, Large):
+    first = entries[0]
+    if not isinstance(first.data, Large):
         yield from _store_small(entries, ttl_s, cost_s)
         return
 
-    version = yield from api.store_large_if(
-        Mode.CAS, claim.encoded_key, data, flags, ttl_s, expected=claim.version, attachment=record
+    # A large entry is always alone in its request.
+    claim = first.claim
+    new_version = yield from api.store_large_if(
+        Mode.CAS,
+        claim.encoded_key,
+        first.data,
+        first.flags,
+        ttl_s,
+        expected=claim.version,
+        attachment=first.record,
     )
-    claim.state = State.STORED if version else State.REJECTED
+    claim.state = State.STORED if new_version else State.REJECTED
 
 
 def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -> Procedure[None]:
@@ -458,16 +476,30 @@ def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -
         yield write
         have_all_nodes_answered = True
     finally:
-        # Even if one node fails, the others may have stored their entries. Each key gets its new
-        # version, UNSTORED if there was no room, or 0 if it was rejected or got no answer.
-        for claim, new_version in zip(claims, write.versions, strict=True):
-            if new_version not in (0, UNSTORED):
-                claim.state = State.STORED
-            elif new_version == 0 and have_all_nodes_answered:
-                claim.state = State.REJECTED
+        # Even if one node fails, the others may have stored their entries.
+        _record_store_outcomes(claims, write.versions, is_final=have_all_nodes_answered)
 
     if UNSTORED in write.versions:
         raise Unavailable(NO_ROOM)
+
+
+def _record_store_outcomes(
+    claims: Sequence[Claim], new_versions: Sequence[int], *, is_final: bool
+) -> None:
+    """Mark each claim as stored or rejected, according to the reply to a write.
+
+    Args:
+        claims: The claims whose results were sent.
+        new_versions: The version of each new entry; 0 if it was not written.
+        is_final: Whether all nodes have answered. If not, a 0 may only mean that none came.
+    """
+    for claim, new_version in zip(claims, new_versions, strict=True):
+        if new_version == UNSTORED:  # there was no room; the claim stays valid for another try
+            continue
+        if new_version != 0:
+            claim.state = State.STORED
+        elif is_final:
+            claim.state = State.REJECTED
 
 
 # --- withdrawing claims ---------------------------------------------------------------------------
@@ -496,21 +528,25 @@ def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
         _set_state(State.UNCLAIMED, chunk)
 
 
+def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
+    """After an interrupted request, mark the claims as OWNED whose placeholders it did store."""
+    peek = PeekOp(_keys_of(claims), with_heads=True)
+    yield peek
+    for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
+        if header == claim_placeholder(claim.token):
+            claim.version = version
+            claim.state = State.OWNED
+
+
 def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
     """Remove the placeholders that reserve these keys, unless a result has replaced them."""
-    # If a request was interrupted, find out whether it has stored its placeholder.
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
-        peek = PeekOp(_keys_of(interrupted), with_heads=True)
-        yield peek
-        for claim, header, version in zip(interrupted, peek.heads, peek.versions, strict=True):
-            if header == claim_placeholder(claim.token):
-                claim.version = version
-                claim.state = State.OWNED
+        yield from _find_own_placeholders(interrupted)
 
-    # Overwrite the placeholders with a TTL of 0 instead of deleting them. Unlike a bulk delete, a
-    # compare-and-set checks the version of each key. Besides, a node whose disk is failing can
-    # honour a delete only by discarding all the persistent entries on that disk.
+    # Overwrite the placeholders with a TTL of 0 instead of deleting them. A bulk delete cannot
+    # check each key's version, so it might remove a result. Also, a delete makes a node with a
+    # failing disk discard all the persistent entries on that disk.
     owned = _in_state(State.OWNED, claims)
     if owned:
         yield _build_placeholder_write(Mode.CAS, owned, ttl_s=0.0)

@@ -77,6 +77,7 @@ class Explainer:
 
         Call this before the result is written, so that it never seems to have expired too early.
         """
+        # The tokens of the result's tags show later whether one of the tags was invalidated.
         if metadata.tokens:
             tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
         else:
@@ -110,14 +111,17 @@ class Explainer:
         """
         self._recent_records.extend(records.values())
 
-        # Forget why an earlier result of the same call was not stored.
+        self._forget_not_stored_reasons(records)
+
+        any_record = next(iter(records.values()))
+        return self.catalog.add_version(any_record, symbols, flags)
+
+    def _forget_not_stored_reasons(self, records: Mapping[Key, Record]) -> None:
+        """Forget why earlier results of these calls were not stored, now that new ones are."""
         for key, record in records.items():
             first_variant_key = with_variant(str(key), 0) if record.version else key
             if self._not_stored_reasons.get(first_variant_key):
                 self._not_stored_reasons.put(first_variant_key, None)
-
-        any_record = next(iter(records.values()))
-        return self.catalog.add_version(any_record, symbols, flags)
 
     # --- hits -------------------------------------------------------------------------------------
 
@@ -144,15 +148,19 @@ class Explainer:
             if not is_usable:
                 continue
 
-            # If the result is under one of the call's other keys, make real calls look there too.
+            # A call can have several results, but real calls may read only its main key. If this
+            # result is under another key, make them look there too, so that they do hit.
             if encoded_key != self._api.space.encode_key(call.key):
                 self._keys.scheme.searches_all_variants = True
 
-            # Upgraded libraries and changed secrets ("advisories") cause a warning, but no miss.
-            trace = unpack_trace(entry.metadata.trace) or Trace()
-            changed = self._keys.advisories.find_changed(trace.advisories, call)
+            changed = self._find_changed_libraries_and_secrets(call, entry)
             return Hit(self._api.space.text(encoded_key), changed)
         return None
+
+    def _find_changed_libraries_and_secrets(self, call: Call, entry: Envelope) -> Sequence[Input]:
+        """Return the changes since a result was stored that cause a warning, but no miss."""
+        trace = unpack_trace(entry.metadata.trace) or Trace()
+        return self._keys.advisories.find_changed(trace.advisories, call)
 
     def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
         """Explain a call that would hit, with the libraries and secrets that have changed since."""
@@ -181,17 +189,20 @@ class Explainer:
         if changed_inputs:
             return False
 
-        # Only a pickle is likely to fail to load, so other results need not be downloaded.
-        may_be_pickled = isinstance(self._api.values, ResultCodec)
-        if not may_be_pickled:
+        return (yield from self._can_be_loaded(encoded_key, entry))
+
+    def _can_be_loaded(self, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
+        """Return whether this process can decode a stored result, by trying if there is a doubt.
+
+        Only a pickle is likely to fail, for example because one of its classes is missing here.
+        """
+        serializer_uses_pickle = isinstance(self._api.values, ResultCodec)
+        if not serializer_uses_pickle:
             return True
 
         try:
-            is_large = entry.flags == MANIFEST
-            if is_large:
-                is_pickle = read_manifest(entry.data).flags == SIGNED  # pickles are always signed
-                if not is_pickle:
-                    return True
+            if _is_large_and_not_pickled(entry):  # not worth a long download
+                return True
             loaded = yield from self._api.lookup(encoded_key)
         except SerializationError:
             return False
@@ -239,7 +250,8 @@ class Explainer:
 
         # Otherwise, consult the records that the catalog keeps of earlier results.
         explanation = yield from self._explain_from_records(call)
-        if entries or explanation.reason in ("invalidated", "expired"):
+        has_direct_evidence = bool(entries) or explanation.reason in ("invalidated", "expired")
+        if has_direct_evidence:
             return explanation
 
         # The other reasons are inferred from finding nothing, which an outage would also explain.
@@ -250,7 +262,8 @@ class Explainer:
         codec = self._api.values
         if isinstance(codec, ResultCodec):
             for encoded_key in encoded_keys:
-                if failure := codec.take_failure(encoded_key):
+                failure = codec.take_failure(encoded_key)
+                if failure:
                     return failure
         return None
 
@@ -283,10 +296,7 @@ class Explainer:
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
-        # `filter_valid` checks many values at once, by position. Here there is only one.
-        has_valid_tags = yield from self._api.tags.filter_valid(
-            {0: record.tokens}, self._api.new_deadline()
-        )
+        has_valid_tags = yield from self._are_tags_valid(record)
         if not has_valid_tags:
             return self.explanation("invalidated", "by one of its tags")
 
@@ -297,9 +307,17 @@ class Explainer:
         detail = f"computed {short_time(record.age_s)} ago, then evicted, deleted or lost"
         return self.explanation("no longer stored", detail)
 
+    def _are_tags_valid(self, record: Record) -> Procedure[bool]:
+        """Return False if one of a result's tags has been invalidated since it was stored."""
+        # `filter_valid` checks many values at once, by position. Here there is only one.
+        tokens_by_position = {0: record.tokens}
+        valid = yield from self._api.tags.filter_valid(tokens_by_position, self._api.new_deadline())
+        return bool(valid)
+
     def _explain_new_arguments(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that was never computed, and say how the most similar call differs."""
-        has_default_key = bool(call.group)
+        # Compare with the results that this process has stored, or else with some from the catalog.
+        has_default_key = bool(call.group)  # a key from ``key=`` has no group
         if has_default_key and not self._recent_records:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
 
@@ -356,25 +374,24 @@ class Explainer:
     ) -> Procedure[list[str]]:
         """Name the inputs, code and globals in which a call differs from the most similar record.
 
-        Ties go to the newest record. Code cannot be compared across releases of Python, so records
-        from the running release are preferred.
+        The most similar record is the one with the fewest differences. In a tie, the first in the
+        order of `_sort_for_comparison` wins.
         """
         python = python_release_of(call.version)
+        records_best_first = _sort_for_comparison(records, python)
+        code_changes_by_version = yield from self._find_code_changes(call, records_best_first)
+        input_hashes = shorten_digests(call.inputs)
 
-        def preference(record: Record) -> tuple[bool, float]:
-            return python_release_of(record.version) == python, record.stored_at
+        fewest_changes: list[str] | None = None
+        for record in records_best_first:
+            code_changes = code_changes_by_version.get(record.version)
+            if code_changes is None:  # only a limited number of code versions is compared
+                continue
 
-        records = sorted(records, key=preference, reverse=True)
-        code_changes = yield from self._find_code_changes(call, records)
-
-        # List the differences from each record, and take the shortest list.
-        inputs = shorten_digests(call.inputs)
-        differences = [
-            _changed_call_inputs(record, inputs, python) + code_changes[record.version]
-            for record in records
-            if record.version in code_changes
-        ]
-        return min(differences, key=len, default=[])
+            changes = _changed_call_inputs(record, input_hashes, python) + code_changes
+            if fewest_changes is None or len(changes) < len(fewest_changes):
+                fewest_changes = changes
+        return fewest_changes or []
 
     def _find_code_changes(
         self, call: Call, records: Sequence[Record]
@@ -384,22 +401,47 @@ class Explainer:
         Each version takes a request, so those beyond `MAX_COMPARED_VERSIONS` are left out.
         """
         python = python_release_of(call.version)
-        symbols = shorten_digests(self._keys.scheme.symbols(call))  # a hash per function and global
+        current_hashes = shorten_digests(self._keys.scheme.symbols(call))
 
-        changes: dict[str, list[str]] = {call.version: []}
+        changes_by_version: dict[str, list[str]] = {call.version: []}
         for record in records:
-            version = record.version
-            if version in changes:
+            if record.version in changes_by_version:
                 continue
 
-            old_python = python_release_of(version)
+            old_python = python_release_of(record.version)
             if python and old_python and old_python != python:
-                changes[version] = [f"the version of Python (from {old_python} to {python})"]
-            elif len(changes) <= MAX_COMPARED_VERSIONS:
-                old_symbols = yield from self.catalog.read_symbols(version)
-                changed = _changed_labels(old_symbols, symbols) if old_symbols else []
-                changes[version] = changed or ["its code or globals"]  # if the details are lost
-        return changes
+                python_change = f"the version of Python (from {old_python} to {python})"
+                changes_by_version[record.version] = [python_change]
+            elif len(changes_by_version) <= MAX_COMPARED_VERSIONS:
+                changes = yield from self._compare_code_with(record.version, current_hashes)
+                changes_by_version[record.version] = changes
+        return changes_by_version
+
+    def _compare_code_with(self, old_version: str, current_hashes: Digests) -> Procedure[list[str]]:
+        """Name the functions and globals whose hashes were different in an older code version."""
+        old_hashes = yield from self.catalog.read_symbols(old_version)
+        changed = _changed_labels(old_hashes, current_hashes) if old_hashes else []
+
+        # The versions differ, so something has changed even if the details are no longer stored.
+        return changed or ["its code or globals"]
+
+
+def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[Record]:
+    """Sort records from newest to oldest, but put those from this release of Python first.
+
+    Code cannot be compared across releases, because they compile the same source differently.
+    """
+
+    def preference(record: Record) -> tuple[bool, float]:
+        is_same_python = python_release_of(record.version) == python
+        return is_same_python, record.stored_at
+
+    return sorted(records, key=preference, reverse=True)
+
+
+def _is_large_and_not_pickled(entry: Envelope) -> bool:
+    is_large = entry.flags == MANIFEST
+    return is_large and read_manifest(entry.data).flags != SIGNED  # pickles are always signed
 
 
 def _output_files_of(entries: Iterable[Envelope]) -> list[str]:

@@ -93,18 +93,15 @@ class FormerNames:
 
         with self.revoking_on_failure():
             entries = yield from self._read_ownership()
-
-            # An entry may only seem absent because its tier is down. Delete it all the same, or it
-            # could come back and revive a name whose results we have not invalidated.
-            absent_keys = [key for key, data in entries.items() if data is None]
-            if absent_keys:
-                yield DeleteOp(absent_keys)
-
-            other_tokens = Selection(self._catalog.copy_tokens_prefix, excluded=self._copy_id)
-            delete = self._api.store.delete_selected(other_tokens.encode(), None)
-            yield from with_deadline(self._api.new_deadline(), delete)
+            yield from _delete_seemingly_absent(entries)
+            yield from self._delete_tokens_of_other_copies()
 
         return self._names_owned_by_this_copy(entries)
+
+    def _delete_tokens_of_other_copies(self) -> Procedure[None]:
+        other_tokens = Selection(self._catalog.copy_tokens_prefix, excluded=self._copy_id)
+        delete = self._api.store.delete_selected(other_tokens.encode(), None)
+        yield from with_deadline(self._api.new_deadline(), delete)
 
     @contextmanager
     def revoking_on_failure(self) -> Iterator[None]:
@@ -174,13 +171,15 @@ class FormerNames:
         if owner == _SHARED:
             return
 
-        token = entries[self._token_key]
-        if not token:
-            token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
+        # A random token identifies this copy. A name's owner is the token of its first user.
+        our_token = entries[self._token_key]
+        if not our_token:
+            our_token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
         if not owner:
-            owner = yield from _set_default(owner_key, token)
+            owner = yield from _set_default(owner_key, our_token)
 
-        if owner != token:
+        is_used_by_another_copy = owner != our_token
+        if is_used_by_another_copy:
             yield StoreOp(Mode.SET, (owner_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
@@ -194,11 +193,23 @@ def _read(keys: Sequence[bytes]) -> Procedure[_Entries]:
     return read_entries(keys, lambda key, data: data)
 
 
+def _delete_seemingly_absent(entries: _Entries) -> Procedure[None]:
+    """Delete the entries that a read has not found, since their tier may only be down.
+
+    Otherwise one could come back, and revive a name whose results we have not invalidated.
+    """
+    absent_keys = [key for key, data in entries.items() if data is None]
+    if absent_keys:
+        yield DeleteOp(absent_keys)
+
+
 def _set_default(key: bytes, data: bytes) -> Procedure[bytes]:
     """Store an entry unless there is one, and return the value that the key then has."""
     write = OnceStoreOp(Mode.ADD, (key,), (data,), _FLAGS, LAST_USE_TTL_S)
     yield write
-    if write.versions[0]:
+    was_added = write.versions[0] != 0
+    if was_added:
         return data
+
     entries = yield from _read([key])
     return entries[key] or data

@@ -1,4 +1,4 @@
-"""Decides from measured times whether caching a function saves time, or should be bypassed.
+"""Decides from measured times whether caching a function is slower than simply running it.
 
 Each call of a cached function first *checks* its inputs, which means hashing them for the key. For
 a quick function of a large value, that takes longer than running the function.
@@ -72,6 +72,15 @@ class Check(NamedTuple):
     item_count: int
 
 
+def _is_worth_caching(run_s: float, check_s: float) -> bool:
+    """Return whether a hit, which takes ``check_s``, is enough of a gain over a run of ``run_s``.
+
+    A miss costs extra checks, so hits must save a fair part of a check to make up for it.
+    """
+    saved_by_hit_s = run_s - check_s
+    return saved_by_hit_s >= MIN_SAVED_CHECKS * check_s or saved_by_hit_s >= COSTLY_S
+
+
 class Payoff:
     """Weighs one function's time for checking inputs against its run time, in one process.
 
@@ -118,23 +127,33 @@ class Payoff:
         if self.state is State.BYPASSED:
             return []
 
+        self._add_to_streak(check)
+        if not self._is_streak_complete():
+            return []
+
+        completed_streak = self._streak
+        self._streak = []
+        return completed_streak
+
+    def _add_to_streak(self, check: Check) -> None:
+        """Add a slow check to the series of consecutive ones, or end the series at a quick one."""
         if check.seconds <= SLOW_CHECK_S:
             self.was_last_check_slow = False
             self._streak = []
-        elif not self.was_last_check_slow:
-            # The first slow call is not counted. It may have hashed a large value whose hash is
-            # now remembered, so that later calls will be quick.
+            return
+
+        # The first slow call is not counted. It may have hashed a large value whose hash is now
+        # remembered, so that later calls will be quick.
+        if not self.was_last_check_slow:
             self.was_last_check_slow = True
             self._first_slow_check_ended_at = check.ended_at
             self._streak = []
-        elif check.started_at >= self._first_slow_check_ended_at:
-            # A check that overlapped the first, in another thread, is left out for the same reason.
-            self._streak.append(check)
+            return
 
-        if not self._is_streak_complete():
-            return []
-        streak, self._streak = self._streak, []
-        return streak
+        # A call that began meanwhile, in another thread, could not use that hash yet either.
+        has_overlapped_first = check.started_at < self._first_slow_check_ended_at
+        if not has_overlapped_first:
+            self._streak.append(check)
 
     def _is_streak_complete(self) -> bool:
         are_all_very_slow = all(check.seconds > VERY_SLOW_CHECK_S for check in self._streak)
@@ -167,17 +186,12 @@ class Payoff:
         self.check_s = check_s
         self.run_s = max(run.seconds for run in runs)
 
-        # A miss costs extra checks, so hits must save a fair part of a check to make up for it.
-        saved_by_hit_s = self.run_s - check_s
-        is_worth_caching = (
-            saved_by_hit_s >= MIN_SAVED_CHECKS * check_s or saved_by_hit_s >= COSTLY_S
-        )
-        if is_worth_caching:
+        if _is_worth_caching(run_s=self.run_s, check_s=check_s):
             self._wasted_s = 0.0
         else:
             self._wasted_s += check_s * len(runs)
 
-        # This compares the wasted time with the threshold, and sets `state` accordingly.
+        # This also updates `state`, by comparing the wasted time with the threshold.
         self.record_runs(runs)
 
     def record_runs(self, runs: Sequence[RunTime]) -> None:
@@ -187,9 +201,14 @@ class Payoff:
         """
         self._waited_s += sum(run.seconds for run in runs if run.has_waited)
         self._computed_s += sum(run.seconds for run in runs if not run.has_waited)
+
         for run in runs:
-            self.is_bypass_forbidden |= run.is_long_wait
-            self.raise_threshold(run.seconds - self.check_s)
+            if run.is_long_wait:
+                self.is_bypass_forbidden = True
+
+            # Keep caching until it has wasted more time than one hit on this result would save.
+            saved_by_hit_s = run.seconds - self.check_s
+            self.raise_threshold(saved_by_hit_s)
 
     def raise_threshold(self, threshold_s: float) -> None:
         """Require at least this much wasted time before caching stops, and update the state."""
@@ -220,17 +239,18 @@ class Payoff:
         Returns:
             Whether the run was costly, meaning that a hit would have saved at least `COSTLY_S`.
         """
-        missed_saving_s = run.seconds - self.check_s
-        is_costly = missed_saving_s >= COSTLY_S
-        caching_overhead_s = CHECKS_PER_MISS * self.check_s  # inputs are hashed before and after
+        hit_would_have_saved_s = run.seconds - self.check_s
+        is_costly = hit_would_have_saved_s >= COSTLY_S
 
-        # A run that mostly waited may have called a paid service, however quick it was.
-        if is_costly or run.seconds > caching_overhead_s or run.has_waited:
+        cost_of_caching_s = CHECKS_PER_MISS * self.check_s
+        is_slower_than_caching = run.seconds > cost_of_caching_s
+        may_have_cost_money = run.has_waited  # perhaps for a paid service
+        if is_costly or is_slower_than_caching or may_have_cost_money:
             self._resume_caching(run)
 
         # Risk another such run only once caching has wasted many times what this one has cost.
         if is_costly:
-            self.raise_threshold(COSTLY_RUN_FACTOR * missed_saving_s)
+            self.raise_threshold(COSTLY_RUN_FACTOR * hit_would_have_saved_s)
         return is_costly
 
     def _resume_caching(self, run: RunTime) -> None:

@@ -131,9 +131,8 @@ def _is_inside_import_by_run(frame: FrameType) -> bool:
     """Return whether the stack includes the top-level code of a module that a run has loaded."""
     for outer_frame, _ in walk_stack(frame):
         code = outer_frame.f_code
-        if code.co_name == "<module>" and _files_loaded_by_runs.get(
-            os_path.abspath(code.co_filename)
-        ):
+        is_top_level = code.co_name == "<module>"
+        if is_top_level and _files_loaded_by_runs.get(os_path.abspath(code.co_filename)):
             return True
     return False
 
@@ -195,16 +194,20 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     """Record that code was requested, unless by an import statement or by tiercluster itself."""
     requester = _find_requesting_frame(frame)
     current_opcode = requester.f_code.co_code[requester.f_lasti]
-    if current_opcode == _IMPORT_STATEMENT_OPCODE or find_caller(requester) is None:
+    if current_opcode == _IMPORT_STATEMENT_OPCODE:  # the key already covers such an import
+        return
+    is_internal_request = find_caller(requester) is None
+    if is_internal_request:
         return
 
-    # If a library has loaded the plugin, it may keep it for all functions that use that library.
-    # This does not apply to a module that the program imported itself. Otherwise, one use of
-    # `torch.compile` would make all users of PyTorch depend on the compiled model's module.
+    # A library that has loaded a plugin may keep it, and so affect every function that uses the
+    # library later. That is not assumed of a module that the program had already imported.
     library_may_keep_it = _was_loaded_by_run(plugin)
 
+    # Each cached function that is running has a watch, which collects its inputs.
     for watch in watches_of_file(str(plugin)):
-        _plugins_by_watch.setdefault(watch, set()).add(plugin)
+        plugins_of_run = _plugins_by_watch.setdefault(watch, set())
+        plugins_of_run.add(plugin)
         watch.read_listener = _import_time_reads  # to see what the plugin reads as it loads
         _plugins_of_earlier_runs.remember(requester, plugin, for_library=library_may_keep_it)
 
@@ -268,11 +271,13 @@ class PluginInputs:
     def _find_plugins(self, call: Call) -> set[Plugin]:
         """Return the plugins that this run requested, or that earlier runs of its code did."""
         plugins = set(_plugins_by_watch.get(self._watch, ()))
-        if not _plugins_of_earlier_runs.is_empty:
-            for reach in call.reaches:
-                functions = reach.definitions.functions
-                possible_libraries = reach.names.read | reach.names.identifiers
-                plugins |= _plugins_of_earlier_runs.recall(functions, possible_libraries)
+        if _plugins_of_earlier_runs.is_empty:
+            return plugins
+
+        for reachable_code in call.reaches:
+            functions = reachable_code.definitions.functions
+            possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
+            plugins |= _plugins_of_earlier_runs.recall(functions, possible_libraries)
         return plugins
 
     def _find_plugins_in_script(self, strings: CallStrings) -> set[Plugin]:
@@ -292,23 +297,31 @@ class PluginInputs:
         requested_script_files = _paths_of(plugins) & script_files
         self._record_source_files(_paths_of(loaded_code) | requested_script_files)
 
-        # What a plugin read while it was first imported affects every later run, too.
-        for path in _import_time_reads.paths:
-            self._watch.record_read(path, Caller.USER)
-        for name in _import_time_reads.variables:
-            self._watch.record_variable(name, os.environ.get(name), Caller.USER)
+        self._record_import_time_reads()
 
         # A plugin that was missing during this run may be added later.
         for path in _paths_for_missing_modules(self._watch.imports):
             self._watch.record_missing(path, Caller.USER)
 
-        if not script_files:  # A notebook has no file that could stand for its code.
-            in_notebook = [
-                plugin
-                for plugin in plugins
-                if isinstance(plugin, Definition) and plugin.module == SCRIPT
-            ]
-            self.caveats += self._keys.code.warn_of_code_outside_key(call, in_notebook)
+        is_notebook = not script_files
+        if is_notebook:
+            self._warn_about_plugins_in_notebook(call, plugins)
+
+    def _record_import_time_reads(self) -> None:
+        """Record what plugins read when they were first imported, which affects later runs too."""
+        for path in _import_time_reads.paths:
+            self._watch.record_read(path, Caller.USER)
+        for name in _import_time_reads.variables:
+            self._watch.record_variable(name, os.environ.get(name), Caller.USER)
+
+    def _warn_about_plugins_in_notebook(self, call: Call, plugins: set[Plugin]) -> None:
+        """Warn about plugins that a notebook defines, since they have no source file to check."""
+        in_notebook = [
+            plugin
+            for plugin in plugins
+            if isinstance(plugin, Definition) and plugin.module == SCRIPT
+        ]
+        self.caveats += self._keys.code.warn_of_code_outside_key(call, in_notebook)
 
     def _record_source_files(self, paths: set[str]) -> None:
         _check_not_edited_since_import(paths)
@@ -366,7 +379,7 @@ class PluginInputs:
         self,
         plugins: Iterable[Plugin],
         namespaces: Mapping[Plugin, Namespace],
-        words: Collection[str],
+        mentioned_names: Collection[str],
         *,
         with_source: bool,
     ) -> Reach:
@@ -375,8 +388,8 @@ class PluginInputs:
         Args:
             plugins: The modules and definitions to analyze.
             namespaces: The globals of each.
-            words: The names that the call mentions. In a module, the analysis starts at the
-                functions and classes with these names.
+            mentioned_names: The names in the call's code and strings. In a module, the analysis
+                starts at the functions and classes with these names.
             with_source: Whether to start at everything else in each module's source file, too.
         """
         entry_points = []
@@ -385,7 +398,8 @@ class PluginInputs:
                 entry_points.append(_EntryPoint(plugin))
                 continue
 
-            names = sorted(word for word in words if callable(namespaces[plugin].get(word)))
+            module_globals = namespaces[plugin]
+            names = sorted(name for name in mentioned_names if callable(module_globals.get(name)))
             source = read_or_empty(plugin.path) if with_source else b""
             entry_points.append(_EntryPoint(plugin, tuple(names), source))
 
@@ -490,11 +504,11 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
             continue
 
         package = user_package_of(module)  # Libraries have none.
-        is_wanted = package and package != SCRIPT and not call.has_source_of(package)
-        if is_wanted:
+        needs_tracking = package and package != SCRIPT and not call.has_source_of(package)
+        if needs_tracking:
             namespaces[ModuleFile(path)] = globals_in(module)
         else:
-            namespaces.pop(ModuleFile(path), None)
+            namespaces.pop(ModuleFile(path), None)  # in case it is one of ``plugins``
     return namespaces
 
 
@@ -544,24 +558,30 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
     for symbol, variable in plugin_code.variables.items():
         owner, name = variable.id
-        if not name or variable.summary:
-            continue  # It is not a variable, or its whole package is covered by its source files.
+        is_variable = bool(name)
+        if not is_variable or variable.summary:  # a summary covers its package by the source files
+            continue
 
         is_in_class = owner in class_names
         qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name
-        module, attribute_names = split_at_loaded_module(qualified_name)
-
-        # A hit does not run the function, so a module that only the run loads will not be there.
-        # Its globals cannot be looked up then, and its source file has to stand in for them.
-        path = file_of(globals_in(module))
-        if not path or _was_loaded_by_run(ModuleFile(path)):
-            continue
-
-        # Methods are skipped: their source is checked anyway, and they may hold changing caches.
-        value = static_attribute(module, attribute_names)
-        is_method = is_in_class and hasattr(type(value), "__get__")
-        if not is_method:
+        if _should_hit_check(qualified_name, is_in_class=is_in_class):
             yield _Global(symbol, qualified_name, name)
+
+
+def _should_hit_check(qualified_name: str, *, is_in_class: bool) -> bool:
+    """Return whether a later hit should compare the value of a variable such as ``config.RATE``."""
+    module, attribute_names = split_at_loaded_module(qualified_name)
+
+    # A hit does not run the function, so a module that only the run loads will not be there. Its
+    # globals cannot be looked up then, and its source file has to stand in for them.
+    path = file_of(globals_in(module))
+    if not path or _was_loaded_by_run(ModuleFile(path)):
+        return False
+
+    # Methods are skipped: their source is checked anyway, and they may hold changing caches.
+    value = static_attribute(module, attribute_names)
+    is_method = is_in_class and hasattr(type(value), "__get__")
+    return not is_method
 
 
 # --- presenting a plugin to the analysis of functions ---------------------------------------------
@@ -686,12 +706,12 @@ def _load_time_ns(path: str, namespace: Namespace) -> int:
     """Estimate when a module was loaded, which Python does not record."""
     identity = _identity_of_load(namespace)
     earlier = _load_times.get(path)
-    if earlier is not None and earlier.identity is identity:
+    if earlier is not None and earlier.identity is identity:  # It has not been reloaded since.
         return earlier.time_ns
 
     bytecode_status = status_of(namespace.get("__cached__") or "")
     if bytecode_status:
-        # Importing an edited module rewrites its bytecode file.
+        # Importing an edited module rewrites its bytecode file, so that file's time tells when.
         time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
     elif namespace.get("__name__") == SCRIPT and earlier is None:
         time_ns = _PROCESS_START_NS  # The main script was read when the process began.

@@ -52,13 +52,15 @@ def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
         call: The call. If it has a custom key, only that key is shown.
         hidden_types: The classes in ``hash_by=``, whose instances are shown only by class name.
     """
-    has_custom_key = not call.group
+    has_custom_key = not call.group  # only a default key has a group
     if has_custom_key:
         text = decode_text(encode_key(call.key))
     else:
+        # Each argument takes at least one character, so any beyond these would be cut off anyway.
+        arguments_that_may_fit = call.arguments[:MAX_PREVIEW_CHARS]
         text = ", ".join(
             _format_argument(argument, hidden_types)
-            for argument in call.arguments[:MAX_PREVIEW_CHARS]
+            for argument in arguments_that_may_fit
             if type(argument.value) is not ClassOf
         )
     return _truncate(escape_unprintable(text), MAX_PREVIEW_CHARS)

@@ -9,7 +9,7 @@ begins after the first two, a costly result is kept, and stored under its claim 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.inputs.traces import contains_path, double_inputs, unpack_trace
+from tiercluster.memoize.inputs.traces import Input, contains_path, double_inputs, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -148,13 +148,17 @@ class CacheFill:
         self._test_doubles = double_inputs()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
-        """Take the claims, compute the results, and store those whose claims are intact."""
+        """Reserve the keys, compute the results, and store those that were not invalidated."""
         outcomes = yield from claims.withdraw_on_error(self._claims, self._run(compute))
 
-        failed = [index for index, outcome in enumerate(outcomes) if outcome.status in _FAILED]
-        if failed:
-            yield from claims.withdraw([self._claims[index] for index in failed])
-        for index in failed:
+        unstored_indexes = [
+            index for index, outcome in enumerate(outcomes) if outcome.status in _FAILED
+        ]
+        if unstored_indexes:
+            yield from claims.withdraw([self._claims[index] for index in unstored_indexes])
+
+        # Keep the reasons, so that `explain` can tell the user why these calls miss again.
+        for index in unstored_indexes:
             reason = outcomes[index].reason or SEE_THE_LOG
             self._context.explainer.remember_not_stored(self._calls[index], reason)
         return outcomes
@@ -171,24 +175,38 @@ class CacheFill:
         previews = self._preview_calls()
 
         metadata = yield from self._prepare()
+        results = yield from self._compute(compute, metadata)
 
-        computation = compute(metadata)
-        if self._backup_claims:  # another caller is computing some of the same results
-            backups = list(self._backup_claims.values())
-            computation = self._compute_with_backup_claims(computation)
-            computation = claims.withdraw_on_error(backups, computation)
-        results = yield from computation
+        encoded_results, unstorable_outcomes = yield from self._encode_all(results)
+        store_outcomes = yield from self._store_all(encoded_results, previews)
 
-        # ``outcomes`` starts with the results that cannot be stored. Storing adds the others.
-        encoded_results, outcomes = yield from self._encode_all(results)
+        outcome_by_index = unstorable_outcomes | store_outcomes
+        return [outcome_by_index[index] for index in range(len(results))]
+
+    def _compute(
+        self, compute: Computation, metadata: Sequence[Metadata | None]
+    ) -> Procedure[RunResults]:
+        """Run the function, with backup keys if another caller is computing the same results."""
+        if not self._backup_claims:
+            return compute(metadata)
+
+        backups = list(self._backup_claims.values())
+        computation = self._compute_with_backup_claims(compute(metadata))
+        return claims.withdraw_on_error(backups, computation)
+
+    def _store_all(
+        self, encoded_results: Sequence[_Encoded], previews: Sequence[str]
+    ) -> Procedure[dict[int, Outcome]]:
+        """Store results in as few requests as possible, and return their outcomes by call index."""
         writes = self._build_writes(encoded_results, previews)
+        entries = [write.entry for write in writes]
 
-        for indexes in claims.group_into_requests([write.entry for write in writes]):
+        outcomes: dict[int, Outcome] = {}
+        for indexes in claims.group_into_requests(entries):
             request_results = [encoded_results[index] for index in indexes]
             request_writes = [writes[index] for index in indexes]
             outcomes |= yield from self._store(request_results, request_writes)
-
-        return [outcomes[index] for index in range(len(results))]
+        return outcomes
 
     def _preview_calls(self) -> list[str]:
         if not self._context.has_previews:
@@ -254,11 +272,7 @@ class CacheFill:
 
     def _move_to_backup_keys(self, results: RunResults) -> Procedure[RunResults]:
         """Give its backup key to each result that cannot share a key with another caller."""
-        movable: dict[int, Storable] = {}
-        for index, backup in self._backup_claims.items():
-            result = results[index]
-            if backup.is_owned and isinstance(result, Storable):
-                movable[index] = result
+        movable = self._results_with_backup_key(results)
 
         # If the cluster cannot tell which results need their backup keys, they all use them.
         to_move = movable
@@ -274,6 +288,15 @@ class CacheFill:
             else:
                 updated_results[index] = self._switch_to_backup_claim(index, result)
         return updated_results
+
+    def _results_with_backup_key(self, results: RunResults) -> dict[int, Storable]:
+        """Return, by index, the storable results for which a backup key could be reserved."""
+        selected = {}
+        for index, backup in self._backup_claims.items():
+            result = results[index]
+            if backup.is_owned and isinstance(result, Storable):
+                selected[index] = result
+        return selected
 
     def _select_needing_backup(
         self, results: dict[int, Storable]
@@ -367,31 +390,47 @@ class CacheFill:
 
     def _encode(self, index: int, result: Storable) -> _Encoded:
         """Serialize a result, with its trace: the list of inputs that a later hit must check."""
-        input_checker = self._context.keys.scheme.input_checker
         encoded_key = self._claims[index].encoded_key
         buffers, pickle_inputs, finish_payload = draft_of(
             self._api.values, result.value, encoded_key
         )
 
-        # A hit also needs the libraries whose objects were pickled, and the same mocks in place.
-        trace = result.metadata.trace
-        extra_inputs = (*pickle_inputs, *self._test_doubles)
-        if extra_inputs:
-            trace = input_checker.add_inputs(trace, extra_inputs)
-
-        # A result with a path into this copy of the project would be wrong in another copy.
-        if contains_path(self._checkout_paths, result.value, buffers):
-            trace = input_checker.tie_to_checkout(trace)
-
-        # Readers open the files that a trace names, so they must be able to tell who wrote it.
-        metadata = result.metadata
-        if trace:
-            metadata = metadata._replace(trace=self._context.trust.sign(result.call, trace))
+        has_project_path = contains_path(self._checkout_paths, result.value, buffers)
+        metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 
         payload, payload_flags = finish_payload(metadata.trace)
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
         return _Encoded(index, result, data, flags, size_bytes=sum(map(len, buffers)))
+
+    def _complete_trace(
+        self, result: Storable, pickle_inputs: Iterable[Input], *, has_project_path: bool
+    ) -> Metadata:
+        """Return a result's metadata with the final, signed list of inputs that a hit must check.
+
+        Args:
+            result: The result, with the inputs that were recorded during its run.
+            pickle_inputs: The libraries whose objects are in the pickled result.
+            has_project_path: Whether the result contains a path into this copy of the project.
+        """
+        input_checker = self._context.keys.scheme.input_checker
+        trace = result.metadata.trace
+
+        # A hit also needs the libraries whose objects were pickled, and the same mocks in place.
+        extra_inputs = (*pickle_inputs, *self._test_doubles)
+        if extra_inputs:
+            trace = input_checker.add_inputs(trace, extra_inputs)
+
+        # Such a path would be wrong in another copy of the project, so only this one may hit.
+        if has_project_path:
+            trace = input_checker.tie_to_checkout(trace)
+
+        if not trace:
+            return result.metadata
+
+        # Readers open the files that a trace names, so they must be able to tell who wrote it.
+        signed_trace = self._context.trust.sign(result.call, trace)
+        return result.metadata._replace(trace=signed_trace)
 
     def _build_writes(
         self, encoded_results: Sequence[_Encoded], previews: Sequence[str]
@@ -423,19 +462,21 @@ class CacheFill:
     ) -> Procedure[dict[int, Outcome]]:
         """Store results in one request, and return the outcome of each by the index of its call."""
         first = encoded_results[0].result  # all have the same code version and cost
-        symbols = self._context.keys.scheme.symbols(first.call)
-        writer = _Writer(self._api, self._context.explainer, symbols, self._ttl_s)
+        code_hashes = self._context.keys.scheme.symbols(first.call)
+        writer = _Writer(self._api, self._context.explainer, code_hashes, self._ttl_s)
+        store_once = partial(writer.store, writes)
 
         outcomes = {}
         try:
             yield from self._lock_state.store_with_retries(
-                self._api, lambda: writer.store(writes), first.metadata.cost_s
+                self._api, store_once, compute_time_s=first.metadata.cost_s
             )
         except TierclusterError as error:
             outcomes = self._handle_failed_store(error, writer, encoded_results, writes)
         yield from writer.record_stored(writes)
 
-        # The store has answered for the remaining results. It refuses one if the key has changed.
+        # The other results have met no error: each was stored, or refused because its entry was
+        # changed or deleted during the run.
         for encoded in encoded_results:
             if encoded.call_index not in outcomes:
                 is_stored = self._claims[encoded.call_index].state is State.STORED
@@ -523,7 +564,8 @@ class _Writer(NamedTuple):
         """
         breaker = self.api.circuit_breaker
         is_in_outage = breaker.is_open
-        is_worth_keeping = write.metadata.cost_s >= COSTLY_S or write.entry.flags & PERSISTENT
+        is_persistent = bool(write.entry.flags & PERSISTENT)
+        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
         if not (is_in_outage and is_worth_keeping and breaker.has_room(write.record.size_bytes)):
             return False
 
@@ -533,11 +575,12 @@ class _Writer(NamedTuple):
         except MemoryError:
             return False
 
+        write_copy = write._replace(entry=entry_copy)
         deferred = DeferredResult(
             size_bytes=write.record.size_bytes,
             cost_s=write.metadata.cost_s,
             store_id=write.entry.claim.store_id,
-            store=partial(self._store_deferred, write._replace(entry=entry_copy), monotonic()),
+            store=partial(self._store_deferred, write_copy, deferred_at=monotonic()),
             end=on_done,
         )
         return breaker.defer(deferred)
@@ -557,7 +600,8 @@ class _Writer(NamedTuple):
             yield from claims.withdraw([claim])
             return False
 
-        yield from self._replace(ttl_s=remaining_ttl_s).store([write])
+        writer_with_remaining_ttl = self._replace(ttl_s=remaining_ttl_s)
+        yield from writer_with_remaining_ttl.store([write])
         yield from self.record_stored([write])
         return claim.state is State.STORED
 

@@ -94,6 +94,7 @@ def split(
     if _may_be_tuple_of_columns(result):
         raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
 
+    # The type's name tells `join` whether to keep a pandas index, or to number the rows again.
     if library == "pandas" and _index_identifies_items(result, items, split_arguments):
         type_name += _WITH_LABELS
     if library == "scipy":
@@ -148,10 +149,12 @@ def _index_identifies_items(
     for input_labels in _labels_of_inputs(items, split_arguments):
         if labels == input_labels:
             return True
-        if len(labels) == len(input_labels) and set(labels) == set(input_labels):
+        is_reordered = len(labels) == len(input_labels) and set(labels) == set(input_labels)
+        if is_reordered:
             raise Unsplittable("returns its rows in another order than its items", result)
 
-    has_integer_labels = result.index.dtype.kind in "iu"
+    # Only integers can be mistaken for row numbers.
+    has_integer_labels = result.index.dtype.kind in "iu"  # signed or unsigned
     if not has_integer_labels:
         return True
     return _integer_index_identifies_items(result, items)
@@ -201,7 +204,8 @@ def _has_counting_field(records: Sequence[Any]) -> bool:
     from_one = tuple(range(1, len(records) + 1))
 
     fields_by_record = [list(_fields_of(record)) for record in records]
-    for values in zip(*fields_by_record, strict=False):
+    values_by_field = zip(*fields_by_record, strict=False)
+    for values in values_by_field:
         are_integers = all(type(value) is int for value in values)
         if are_integers and values in (from_zero, from_one):
             return True
@@ -261,10 +265,15 @@ def join(rows: Sequence[Row]) -> Any:
     type_name = type_names.pop()
 
     parts = [part for _, part in rows]
-    if type_name not in _SEQUENCE_TYPES and len({part.shape for part in parts}) > 1:
-        raise Unsplittable("returns rows of different shapes for different batches")
-    if is_table(parts[0]) and len({_column_names(part) for part in parts}) > 1:
-        raise Unsplittable("returns different columns for different batches")
+    if type_name not in _SEQUENCE_TYPES:
+        distinct_shapes = {part.shape for part in parts}
+        if len(distinct_shapes) > 1:
+            raise Unsplittable("returns rows of different shapes for different batches")
+
+    if is_table(parts[0]):
+        distinct_columns = {_column_names(part) for part in parts}
+        if len(distinct_columns) > 1:
+            raise Unsplittable("returns different columns for different batches")
 
     return _RESULT_TYPES[type_name].join_parts(parts)
 

@@ -143,10 +143,12 @@ class _RunInputs(NamedTuple):
     Attributes:
         per_result: The inputs of each item of a batch, or of the only result of a single call.
         secrets: The secret environment variables that the run read, by name.
+        warnings: The warnings about inputs that cannot be tracked.
     """
 
     per_result: list[tuple[Input, ...]]
     secrets: Mapping[str, str]
+    warnings: Sequence[Caveat]
 
 
 class DefaultKeyRun:
@@ -282,16 +284,34 @@ class DefaultKeyRun:
         if self._call.is_watched:
             inputs = yield from self._collect_inputs(call, checker, result, items)
         else:
-            inputs = _RunInputs(per_result=[()] * _count_results(items), secrets={})
-            self._caveats += check_memos(self._settings, call, guessed={}, seen={})
+            inputs = self._inputs_of_unwatched_run(call, items)
+
+        self._caveats += inputs.warnings
         self._keys.caveats.add(*self._caveats)
 
-        # "Advisories" are library versions and secrets, whose change causes a warning but no miss.
+        advisories = self._report_libraries_and_secrets(call, inputs.secrets)
+        return self._pack_traces(inputs, advisories)
+
+    def _inputs_of_unwatched_run(self, call: Call, items: Sequence[Any]) -> _RunInputs:
+        """Return no inputs for each result, since a run with ``watch=False`` records none."""
+        warnings = list(check_memos(self._settings, call, guessed={}, seen={}))
+        return _RunInputs(per_result=[()] * _count_results(items), secrets={}, warnings=warnings)
+
+    def _report_libraries_and_secrets(
+        self, call: Call, secrets: Mapping[str, str]
+    ) -> tuple[Input, ...]:
+        """Return the library versions and secrets that the run used, and tell its cached callers.
+
+        These are called *advisories*, because a change of one causes a warning but no miss.
+        """
         from_nested_calls = list(self._watch.advisories)
-        advisories = self._keys.advisories.collect(call, inputs.secrets, from_nested_calls)
+        advisories = self._keys.advisories.collect(call, secrets, from_nested_calls)
         if advisories:
             self._keys.advisories.report_to_callers(advisories)
+        return advisories
 
+    def _pack_traces(self, inputs: _RunInputs, advisories: tuple[Input, ...]) -> list[bytes]:
+        """Serialize the inputs of each result, and pass them on to the run's cached callers."""
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
         traces = {}
         for result_inputs in dict.fromkeys(inputs.per_result):
@@ -300,28 +320,37 @@ class DefaultKeyRun:
         return [traces[result_inputs] for result_inputs in inputs.per_result]
 
     def _collect_inputs(
-        self, call: Call, checker: InputChecker, result: Any, items: Sequence[Any]
+        self, call: Call, checker: InputChecker, result: Any, batch_items: Sequence[Any]
     ) -> Procedure[_RunInputs]:
-        """Find the files and variables that the result depends on, and read their states."""
+        """Find the files and variables that a run has used, so that later hits can check them.
+
+        That includes those of *plugins*: modules that the run loaded by a computed name.
+
+        Args:
+            call: The call, after its run.
+            checker: Reads the current state of each input.
+            result: What the function returned.
+            batch_items: The list that a batched function was given; otherwise empty.
+        """
         self._record_settings_of_reused_clients(call)
-        call_with_plugins = self._plugins.record(call, items)
-        self._caveats += self._plugins.caveats
+        call_with_plugins = self._plugins.record(call, batch_items)
 
         # Native code opens files unseen, so any string that the function had may name an input.
-        extra_values = (*items, *self._environment_values())
+        extra_values = (*batch_items, *self._environment_values())
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
-        per_result = yield FileWork(partial(recording.collect_inputs, result, items))
+        read_input_states = partial(recording.collect_inputs, result, batch_items)
+        inputs_per_result = yield FileWork(read_input_states)
 
-        # A helper under `functools.cache` may have returned a value from before one of these
-        # inputs changed. Now that the inputs are known, that can be checked.
+        memo_warnings = self._check_memoized_helpers(call_with_plugins, recording)
+        warnings = [*self._plugins.caveats, *memo_warnings, *recording.caveats]
+        return _RunInputs(inputs_per_result, recording.secrets(), warnings)
+
+    def _check_memoized_helpers(self, call: Call, recording: Recording) -> list[Caveat]:
+        """Check if a helper under `functools.cache` holds a value from before an input changed."""
         states = recording.states()
-        self._caveats += check_memos(
-            self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
-        )
-        self._caveats += recording.caveats
-        return _RunInputs(per_result, recording.secrets())
+        return list(check_memos(self._settings, call, guessed=states.guessed, seen=states.seen))
 
     def _record_settings_of_reused_clients(self, call: Call) -> None:
         """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.

@@ -69,6 +69,8 @@ MAX_RETRY_PERIOD_S = 10.0  # how long a caller retries while the cluster fails; 
 RETRY_PERIOD_PER_WAIT = 10.0  # a waiting caller retries at most this many times its wait so far
 FIRST_POLL_INTERVAL_S = 0.02
 MAX_POLL_INTERVAL_S = 0.2
+POLL_BACKOFF_FACTOR = 1.5
+ABSENT_VERSION = 0  # the version that the store reports for a key without an entry
 STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
 
 _LOCK_LOST_WARNING = (
@@ -161,14 +163,18 @@ class LockState:
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
         read = api.tags.add_tokens_by_id(distinct_ids, base, api.persists(base.persist))
-        combined = yield from api.best_effort(with_one_timeout(read), fallback=None)
-        if combined is None:
+        with_all_tokens = yield from api.best_effort(with_one_timeout(read), fallback=None)
+        if with_all_tokens is None:
             return None
-        self.keys_to_keep_alive.extend(api.tags.encode_keys(tag for tag, _ in combined.tokens))
 
-        token_by_id = dict(zip(distinct_ids, combined.tokens, strict=True))
+        # If a token were evicted during the computation, the value would be invalid from the start.
+        token_keys = api.tags.encode_keys(tag for tag, _ in with_all_tokens.tokens)
+        self.keys_to_keep_alive.extend(token_keys)
+
+        # Give each value only the tokens of its own tags.
+        token_by_id = dict(zip(distinct_ids, with_all_tokens.tokens, strict=True))
         return [
-            combined._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
+            with_all_tokens._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
             for ids in ids_per_value
         ]
 
@@ -200,15 +206,7 @@ class LockState:
         Otherwise each of them would compute the value again. ``store`` must not overwrite a newer
         value if it is run again.
         """
-        others_may_be_waiting = (
-            self.is_exclusive and self.cache_lock is not None and self.cache_lock.is_renewed
-        )
-        if others_may_be_waiting:
-            # Once retrying has taken as long as the computation did, recomputing is quicker.
-            retry_period_s = min(compute_time_s, MAX_RETRY_PERIOD_S)
-        else:
-            retry_period_s = 0.0
-
+        retry_period_s = self._store_retry_period_s(compute_time_s)
         circuit_breaker = api.circuit_breaker
         deadline = None  # the retry period starts at the first failure
         while True:
@@ -224,6 +222,17 @@ class LockState:
                     raise
 
             yield Pause(STORE_RETRY_INTERVAL_S)
+
+    def _store_retry_period_s(self, compute_time_s: float) -> float:
+        """Return how long it is worth retrying to store a value that took this long to compute."""
+        others_may_be_waiting = (
+            self.is_exclusive and self.cache_lock is not None and self.cache_lock.is_renewed
+        )
+        if not others_may_be_waiting:
+            return 0.0
+
+        # Once retrying has taken as long as the computation did, recomputing is quicker.
+        return min(compute_time_s, MAX_RETRY_PERIOD_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,19 +410,26 @@ class SingleFlight:
         self._encoded_key = loader.encoded_key
         self._lock = lock
         self._started_at = monotonic()
-        self._deadline = deadline
+
+        # When to stop waiting for the lock's holder
+        self._wait_deadline = deadline
         self._has_stopped_waiting = False
 
-        self._lock_version = 0  # at the last poll; an absent key has version 0
-        self._overdue_lock_version = 0  # of the last lock that was reported as overdue
+        # The version of the lock's entry tells one holder from the next.
+        self._last_seen_lock_version = ABSENT_VERSION
+        self._last_warned_lock_version = ABSENT_VERSION
 
-        self._retry_period_s = 0.0  # how long failures of the cluster are tolerated
-        self._retry_deadline: float | None = None  # None while the cluster answers
+        # How long to keep retrying if the cluster fails. The deadline is set at the first failure.
+        self._outage_tolerance_s = 0.0
+        self._outage_deadline: float | None = None
 
     def load(self) -> Procedure[Outcome]:
-        """Get the value, whoever computes it: poll, and try the lock whenever it looks free."""
+        """Wait for another caller to store the value, or take the lock and compute it here.
+
+        This polls the cache at growing intervals, and asks for the lock whenever it looks free.
+        """
         poll_interval_s = FIRST_POLL_INTERVAL_S
-        lock_state = LockState()
+        lock_state = LockState()  # of our latest attempt to get the lock
 
         while self._remaining_wait_s() > 0:
             if self._lock_looks_free:
@@ -422,11 +438,12 @@ class SingleFlight:
                 if outcome is not None:
                     return outcome
 
+            # Asking for the lock may have used up the rest of the time.
             remaining_s = self._remaining_wait_s()
             if remaining_s <= 0:
                 break
             yield Pause(min(poll_interval_s, remaining_s))
-            poll_interval_s = min(poll_interval_s * 1.5, MAX_POLL_INTERVAL_S)
+            poll_interval_s = min(poll_interval_s * POLL_BACKOFF_FACTOR, MAX_POLL_INTERVAL_S)
 
             cached = yield from self._tolerating_outage(self._poll())
             if cached is not None:
@@ -437,10 +454,10 @@ class SingleFlight:
 
     @property
     def _lock_looks_free(self) -> bool:
-        return self._lock_version == 0
+        return self._last_seen_lock_version == ABSENT_VERSION
 
     def _remaining_wait_s(self) -> float:
-        return 0.0 if self._has_stopped_waiting else self._deadline - monotonic()
+        return 0.0 if self._has_stopped_waiting else self._wait_deadline - monotonic()
 
     def _tolerating_outage(self, request: Procedure[T]) -> Procedure[T | None]:
         """Make one request while waiting for the value, and return None if the cluster fails.
@@ -449,7 +466,7 @@ class SingleFlight:
         callers compute. After that the wait ends, or with ``on_error="raise"`` the error is raised.
         """
         try:
-            result = yield from with_deadline(self._deadline, request)
+            result = yield from with_deadline(self._wait_deadline, request)
         except AccessDenied:  # a caller that may only read cannot take the lock
             self._has_stopped_waiting = True
             return None
@@ -460,18 +477,23 @@ class SingleFlight:
                 self._has_stopped_waiting = True
             return None
 
-        # The cluster has answered, so reset the allowance for failures. It grows with our wait,
-        # because a long wait shows that computing the value ourselves would be costly.
-        waited_s = monotonic() - self._started_at
-        self._retry_period_s = min(RETRY_PERIOD_PER_WAIT * waited_s, MAX_RETRY_PERIOD_S)
-        self._retry_deadline = None
+        self._reset_outage_tolerance()
         return result
+
+    def _reset_outage_tolerance(self) -> None:
+        """Decide how long to retry in the next outage, now that the cluster has answered.
+
+        That grows with our wait, which shows how costly it would be to compute the value ourselves.
+        """
+        waited_s = monotonic() - self._started_at
+        self._outage_tolerance_s = min(RETRY_PERIOD_PER_WAIT * waited_s, MAX_RETRY_PERIOD_S)
+        self._outage_deadline = None
 
     def _should_retry_after_failure(self) -> bool:
         """Return whether the retry period still lasts. It starts at the first failure in a row."""
-        if self._retry_deadline is None:
-            self._retry_deadline = monotonic() + self._retry_period_s
-        has_time_left = monotonic() < min(self._retry_deadline, self._deadline)
+        if self._outage_deadline is None:
+            self._outage_deadline = monotonic() + self._outage_tolerance_s
+        has_time_left = monotonic() < min(self._outage_deadline, self._wait_deadline)
         return has_time_left and not self._api.is_closed
 
     def _poll(self) -> Procedure[Just | None]:
@@ -480,27 +502,32 @@ class SingleFlight:
         if cached is not None:
             return cached
 
-        # A holder that fails leaves a marker entry. An absent entry has the version 0.
+        # Look at the lock, and for the marker entry that its holder leaves if it fails.
         lock_key = lock_name(self._api, self._encoded_key)
-        marker_key = _failure_marker_name(self._api, self._encoded_key, self._lock_version)
+        marker_key = _failure_marker_name(
+            self._api, self._encoded_key, self._last_seen_lock_version
+        )
         peek = PeekOp((lock_key, marker_key))
         yield peek
-        self._lock_version, marker_version = peek.versions
+        self._last_seen_lock_version, marker_version = peek.versions
         self._warn_if_overdue(lock_ttl_s=peek.ttls[0])
 
-        has_holder_failed = marker_version > 0
+        has_holder_failed = marker_version > ABSENT_VERSION
         would_deadlock = _is_held_by_enclosing_call(lock_key)  # the holder is waiting for us
         if has_holder_failed or would_deadlock:
             self._has_stopped_waiting = True
         return None
 
     def _warn_if_overdue(self, lock_ttl_s: float | None) -> None:
-        """Warn once if the holder seems dead, or the wait for its lock would look like a hang."""
+        """Warn if the holder has stopped renewing its lock, since our wait may look like a hang."""
         if not self._lock.is_renewed or not lock_ttl_s:
             return
+
+        # Each renewal resets the lock's TTL, so a low TTL shows that none has come for a while.
         is_overdue = lock_ttl_s < self._lock.ttl_s - OVERDUE_S
-        if is_overdue and self._lock_version != self._overdue_lock_version:
-            self._overdue_lock_version = self._lock_version
+        has_warned = self._last_warned_lock_version == self._last_seen_lock_version
+        if is_overdue and not has_warned:
+            self._last_warned_lock_version = self._last_seen_lock_version
             _log.warning(_OVERDUE_WARNING, lock_ttl_s)
 
     def _try_to_lock_and_load(
@@ -519,7 +546,9 @@ class SingleFlight:
                 outcome = yield from self._load_under_lock(cache_lock, lock_state)
             return outcome
         finally:
-            if outcome is None or not _must_stay_locked(cache_lock, outcome):
+            # Whatever has happened, do not leave the lock behind unless that is intended.
+            must_keep_lock = outcome is not None and _must_stay_locked(cache_lock, outcome)
+            if not must_keep_lock:
                 cache_lock.give_up()
 
     def _load_under_lock(
@@ -529,6 +558,7 @@ class SingleFlight:
 
         Return None if a lock of fixed duration has expired before the computation could begin.
         """
+        has_begun_computing = False
         try:
             # The previous holder may have stored the value after our miss.
             cached = yield from self._loader.read()
@@ -539,23 +569,30 @@ class SingleFlight:
                 yield from self._release(cache_lock)
                 return None
 
-            lock_state = replace(lock_state, is_exclusive=True)
-            outcome = yield from self._loader.compute_and_store(lock_state)
+            has_begun_computing = True
+            holding_lock = replace(lock_state, is_exclusive=True)
+            outcome = yield from self._loader.compute_and_store(holding_lock)
             is_cacheable = yield from self._is_cacheable(outcome.status)
         except GeneratorExit:  # no further requests can be made
             raise
         except BaseException as error:
             # A cancellation, or an error before the computation, is not the function's fault.
-            has_function_failed = isinstance(error, Exception) and lock_state.is_exclusive
+            has_function_failed = isinstance(error, Exception) and has_begun_computing
             yield from self._release(cache_lock, leave_failure_marker=has_function_failed)
             raise
 
-        if _must_stay_locked(cache_lock, outcome):  # until the value is stored after an outage
+        yield from self._unlock_after_computing(cache_lock, outcome, is_cacheable=is_cacheable)
+        return outcome
+
+    def _unlock_after_computing(
+        self, cache_lock: CacheLock, outcome: Outcome, *, is_cacheable: bool
+    ) -> Procedure[None]:
+        """Release the lock, unless the value is still waiting to be stored after an outage."""
+        if _must_stay_locked(cache_lock, outcome):
             cache_lock.let_expire()
         else:
             # A failure marker tells the waiting callers not to expect a value, and to compute.
             yield from self._release(cache_lock, leave_failure_marker=not is_cacheable)
-        return outcome
 
     def _is_cacheable(self, status: Status) -> Procedure[bool]:
         """Return whether the value was cached, or the next holder's value would be.

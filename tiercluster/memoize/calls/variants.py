@@ -77,7 +77,7 @@ def read_stored_variants(
 
     This does not check whether their inputs have changed, and downloads no large values.
     """
-    all_keys = (variant_key for key in encoded_keys for variant_key in variant_keys(key))
+    all_keys = [variant_key for key in encoded_keys for variant_key in variant_keys(key)]
     unread_keys = list(dict.fromkeys(all_keys))
 
     stored: dict[bytes, StoredVariant] = {}
@@ -91,19 +91,22 @@ def read_stored_variants(
             stored[unread_keys[position]] = StoredVariant(entry, read, position)
         unread_keys = list(read.left_out)  # those whose values did not fit into the reply
 
-    yield from _remove_incomplete(api, stored)
+    incomplete_keys = yield from _find_incomplete(api, stored)
+    for key in incomplete_keys:
+        del stored[key]
     return stored
 
 
-def _remove_incomplete(api: Api, stored: dict[bytes, StoredVariant]) -> Procedure[None]:
-    """Remove the large results from ``stored`` that have lost some of their parts."""
+def _find_incomplete(api: Api, stored: Mapping[bytes, StoredVariant]) -> Procedure[list[bytes]]:
+    """Return the keys of the large results that have lost some of their parts."""
     large_keys = [key for key, variant in stored.items() if variant.entry.flags == MANIFEST]
     if not large_keys:
-        return
+        return []
+
     _, are_complete = yield from peek_results(api, large_keys)
-    for key, is_complete in zip(large_keys, are_complete, strict=True):
-        if not is_complete:
-            del stored[key]
+    return [
+        key for key, is_complete in zip(large_keys, are_complete, strict=True) if not is_complete
+    ]
 
 
 class Choice(NamedTuple):
@@ -155,8 +158,7 @@ class Variants:
             return
         self._has_tried_detection = True
 
-        step = len(missed_calls) // MAX_SAMPLED_CALLS + 1
-        sampled_calls = missed_calls[::step]
+        sampled_calls = _sample_evenly(missed_calls)
         first_keys = self._api.space.encode_keys([call.key for call in sampled_calls])
         other_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
 
@@ -183,7 +185,7 @@ class Variants:
         for start in range(0, len(calls), MAX_CALLS_PER_READ):
             chunk = calls[start : start + MAX_CALLS_PER_READ]
             chunk_choices = yield from self._api.or_recompute(self._read_and_choose(chunk))
-            if chunk_choices is None:
+            if chunk_choices is None:  # the read has failed
                 chunk_choices = [Choice(call) for call in chunk]
             choices += chunk_choices
         return choices
@@ -205,7 +207,12 @@ class Variants:
         return choices
 
     def _choose_among(self, call: Call, stored: Mapping[int, StoredVariant]) -> Procedure[Choice]:
-        """Choose the newest variant that is usable here, or else one to store a new result in."""
+        """Return the newest of a call's stored results that is usable, or a key for a new one.
+
+        Args:
+            call: The call that has missed.
+            stored: Its results for different files or environments, by their variant numbers.
+        """
         newest_first = sorted(stored, key=lambda number: stored[number].version, reverse=True)
 
         decode_errors = []
@@ -223,14 +230,21 @@ class Variants:
         # No variant is usable, so the caller will compute a new result.
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
-        call.has_unusable_results = bool(stored)
+        call.has_unusable_results = bool(stored)  # lets a costly miss be explained afterwards
 
         oldest_first = {number: stored[number] for number in reversed(newest_first)}
-        number = _variant_for_new_result(oldest_first, self._scheme.input_checker.location_hash())
-        return Choice(self._scheme.in_variant(call, number))
+        our_checkout = self._scheme.input_checker.location_hash()
+        new_number = _variant_for_new_result(oldest_first, our_checkout)
+        return Choice(self._scheme.in_variant(call, new_number))
 
     def _warn_unreadable(self, error: SerializationError) -> None:
         self._api.swallowed.note(error, "treated as a miss", self._function_name)
+
+
+def _sample_evenly(calls: Sequence[Call]) -> Sequence[Call]:
+    """Return at most `MAX_SAMPLED_CALLS` of the calls, at equal distances."""
+    step = len(calls) // MAX_SAMPLED_CALLS + 1
+    return calls[::step]
 
 
 def _variant_for_new_result(stored: Mapping[int, StoredVariant], our_checkout: bytes) -> int:
