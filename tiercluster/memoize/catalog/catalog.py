@@ -209,21 +209,21 @@ class Catalog:
         Args:
             record: The record of a result that this version has just computed.
             symbols: The hashes of the code and globals, by label.
-            flags: The flags of the result's entry. With the same flags, the hashes are not evicted
-                before the result.
+            flags: The flags of the result's entry, whose eviction priority the hashes get.
         """
         if not symbols or not self._version_throttle.allows(record.version):
             return
 
-        # The hashes must outlive the records of all results that are stored until the next write.
-        ttl_s = _extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S)
-        retention_flags = flags & ~ENCODING
+        # The hashes are needed for as long as the record, which is kept longer than the result.
+        # They also serve the results of the next interval, during which this write is skipped.
+        extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
+        ttl_s = _extend_ttl(record.ttl_s, by_s=extra_lifetime_s)
 
         write = OnceStoreOp(
             Mode.ADD,
             keys=[self.keys.symbols(record.version)],
             datas=[serialize_entry(Symbols(shorten_digests(symbols)))],
-            flags=bytes([RAW | retention_flags]),
+            flags=_raw_flags_with_priority_of(flags),
             ttl=ttl_s,
         )
         yield from _try_write(write)
@@ -309,9 +309,9 @@ class Catalog:
         count = yield from self._clear_custom_keys(on_keys)
         count += yield from scans.delete_prefix(self._api, self._result_prefix + "{", on_keys)
 
-        # A script may also have results under former names of its project. Deleting the tokens that
-        # identify its copies makes those results unreachable.
-        is_in_script = "@" in self._result_prefix
+        # If a script's project was renamed, results remain under the old name. They can only be
+        # found through the script's "copy tokens", so deleting those makes them unreachable.
+        is_in_script = "@" in self._result_prefix  # as in "function@location:"
         if is_in_script:
             yield from scans.delete_selected(self._catalog_api, self.copy_tokens_prefix)
 
@@ -332,8 +332,8 @@ class Catalog:
         while not scan.is_done:
             page = yield from scan.encoded_keys()
 
-            # Only results with default keys have a code version. Once one record of a version has
-            # been read, the others can be skipped.
+            # A result has a code version only if it has a default key. So once a version has been
+            # seen, its other records cannot show any custom keys, and need not be read.
             keys_to_read = [key for key in page if code_version_in(key) not in default_key_versions]
             records = yield from read_records(keys_to_read)
             default_key_versions.update(record.version for record in records if record.version)
@@ -346,7 +346,8 @@ class Catalog:
                 custom_records, on_keys
             )
 
-        # During an outage, the scan may have missed the only record that shows some custom key.
+        # During an outage, the scan may have missed records. That is an error unless the records
+        # that it did find show that the function uses only default keys.
         may_have_custom_keys = key_patterns or not default_key_versions
         if may_have_custom_keys:
             yield from self._api.store.check_listable()  # raises during an outage
@@ -373,18 +374,20 @@ class Catalog:
     def _delete_results_matching(
         self, pattern: KeyPattern | None, on_keys: OnKeys
     ) -> Procedure[int]:
-        """Delete and count the results whose keys match a pattern.
+        """Delete the results whose keys match a pattern, and return their number.
 
-        Results whose keys have no pattern all carry the function's tag, which is invalidated.
+        None stands for the results of a key function. No pattern can find those, so they are
+        invalidated through a tag that they all carry, and are not counted.
         """
-        api = self._api
         if pattern is None:
             function_name = re.split("[@:]", self._result_prefix)[0]
-            yield from api.tags.invalidate(own_tag_of(function_name))
+            yield from self._api.tags.invalidate(own_tag_of(function_name))
             return 0
         if not pattern.is_valid:
             return 0
-        return (yield from scans.delete_selected(api, pattern.selector(api.space), on_keys))
+
+        selector = pattern.selector(self._api.space)
+        return (yield from scans.delete_selected(self._api, selector, on_keys))
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -409,7 +412,8 @@ class Catalog:
         entries = yield from read_entries([record_key, *other_keys], _parse_record_or_tombstone)
         records = [entry for entry in entries.values() if isinstance(entry, Record)]
 
-        # The code may have changed since the invalidation, so other keys' tombstones matter, too.
+        # Invalidating a call replaces its record with a tombstone. If the code has changed since
+        # then, that tombstone is under one of the other keys.
         has_own_tombstone = entries[record_key] == _TOMBSTONE
         has_only_tombstones = not records and _TOMBSTONE in entries.values()
         return RelatedRecords(records, is_invalidated=has_own_tombstone or has_only_tombstones)
@@ -521,7 +525,8 @@ def add_hits(
     hits_with_known_cost = 0
     known_cost_s = 0.0
     for record_key, hits in zip(record_keys, hits_by_key.values(), strict=True):
-        if record := records[record_key]:
+        record = records[record_key]
+        if record is not None:
             hits_with_known_cost += hits
             known_cost_s += hits * record.cost_s
 
@@ -603,6 +608,12 @@ def shorten_digests(digests: Mapping[str, bytes] | Mapping[Symbol, bytes]) -> Di
 
 def _extend_ttl(ttl_s: float | None, *, by_s: float) -> float | None:
     return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
+
+
+def _raw_flags_with_priority_of(flags: int) -> bytes:
+    """Return flags for an entry of raw bytes that is evicted no sooner than one with ``flags``."""
+    priority_flags = flags & ~ENCODING
+    return bytes([RAW | priority_flags])
 
 
 def _try_set(
@@ -695,8 +706,8 @@ def read_entries(
 ) -> Procedure[dict[bytes, T]]:
     """Read entries in batches, and return ``parse(key, data)`` for each key.
 
-    Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
-    largest values would take gigabytes, and fail.
+    The values may be large, so they are not all requested at once. Each reply has its own timeout,
+    and only its parsed form is kept in memory.
     """
     parsed: dict[bytes, T] = {}
     unread_keys = deque(encoded_keys)
@@ -706,7 +717,7 @@ def read_entries(
         yield read
 
         for key, data in zip(read.keys, read.datas, strict=True):
-            if key in read.left_out:  # the value did not fit into this reply
+            if key in read.left_out:  # It did not fit into this reply, so ask for it again.
                 unread_keys.append(key)
             else:
                 parsed[key] = parse(key, data)
@@ -782,20 +793,28 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
     """
     peek = PeekOp(encoded_keys, with_heads=True)
     yield peek
-    entries = list(zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True))
-
-    # A large value is a manifest that lists separate parts, some of which may have been evicted.
-    manifests = {}
-    for key, _, header, flags in entries:
-        if header and (manifest := manifest_in(header, flags)):
-            manifests[key] = manifest
-    incomplete_keys: Container[bytes] = ()
-    if manifests:
-        incomplete_keys = yield from api.store.incomplete(peek, manifests, Use.NONE)
+    incomplete_keys = yield from _find_keys_with_missing_parts(api, peek)
 
     has_result = []
+    entries = zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)
     for key, version, header, flags in entries:
         exists = version > 0
         is_being_computed = header and is_claim(header, flags)
         has_result.append(exists and not is_being_computed and key not in incomplete_keys)
     return peek, has_result
+
+
+def _find_keys_with_missing_parts(api: Api, peek: PeekOp) -> Procedure[Container[bytes]]:
+    """Return those keys of a finished peek whose values have been partly evicted.
+
+    A large value is stored in separate parts, and its key holds only a manifest that lists them.
+    """
+    manifests = {}
+    for key, header, flags in zip(peek.keys, peek.heads, peek.flags, strict=True):
+        manifest = manifest_in(header, flags) if header else None
+        if manifest:
+            manifests[key] = manifest
+
+    if not manifests:
+        return ()
+    return (yield from api.store.incomplete(peek, manifests, Use.NONE))

@@ -88,22 +88,27 @@ class FileChoices:
         dropped. ``c.csv`` is kept, because native code may have read it without our knowledge.
         """
         opened = self._opened_among(names)
+        selective_types = self._types_read_selectively(opened)
 
+        # Listing the whole project does not make its source files inputs, unless they are opened.
+        if listing.pattern.endswith("*") and not is_specific_path(listing.directory):
+            selective_types |= SOURCE_TYPES
+
+        def is_passed_over(name: str) -> bool:
+            return name not in opened and file_type_of(name) in selective_types
+
+        return [name for name in names if not is_passed_over(name)]
+
+    def _types_read_selectively(self, opened: Iterable[str]) -> set[str]:
+        """Return the file types, such as ``*.jpg``, of which the run read only the opened files."""
         # A run may open one file itself, and have workers or other programs read all of them.
-        uses_other_processes = self._watch.has_workers or self._watch.command_words
-        types_to_drop = set[str]()
-        if not uses_other_processes:
-            chosen = [name for name in opened if not self._is_sample(name)]
-            types_to_drop = {file_type_of(name) for name in self._without_hard_coded(chosen)}
+        has_started_program = bool(self._watch.command_words)
+        if self._watch.has_workers or has_started_program:
+            return set()
 
-        # Listing the whole project does not make its source files inputs.
-        lists_whole_project = listing.pattern.endswith("*") and not is_specific_path(
-            listing.directory
-        )
-        if lists_whole_project:
-            types_to_drop |= SOURCE_TYPES
-
-        return [name for name in names if name in opened or file_type_of(name) not in types_to_drop]
+        # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a selection.
+        selected = [name for name in opened if not self._is_only_previewed(name)]
+        return {file_type_of(name) for name in self._without_hard_coded(selected)}
 
     def may_read_unopened(self, names: Sequence[str]) -> bool:
         """Return whether native code may have read these files without Python's knowledge.
@@ -156,18 +161,25 @@ class FileChoices:
 
         choices: dict[str, dict[str, list[str]]] = {}
         for name in (*self._opened_choices, *self._named, *self._written_names):
-            file_and_parents = path_and_parents(self._watch.absolute(name))
-
-            # A name that is fixed in the code was not picked from among its neighbours. So with
-            # ``f"out/{run}/model.pt"``, the run picks from ``out``, but not from ``out/run7``.
-            if name not in varying_names:
-                file_and_parents = dropwhile(self._strings.is_hard_coded, file_and_parents)
-
-            for picked_path in file_and_parents:
-                folder_path = self._changes.real_paths[os_path.dirname(picked_path)]
+            for folder_path in self._folders_picked_from(name, may_vary=name in varying_names):
                 names_by_type = choices.setdefault(folder_path, {})
                 names_by_type.setdefault(file_type_of(name), []).append(name)
         return choices
+
+    def _folders_picked_from(self, name: str, *, may_vary: bool) -> list[str]:
+        """Return the folders above a file in which the run preferred it to other entries.
+
+        A part of the path that is fixed in the code was not picked from among its neighbours. With
+        ``f"out/{run}/model.pt"``, the run picks from ``out``, but not from ``out/run7``.
+
+        Args:
+            name: The file.
+            may_vary: Whether the file's own name is known to differ between calls.
+        """
+        picked_paths = path_and_parents(self._watch.absolute(name))
+        if not may_vary:
+            picked_paths = dropwhile(self._strings.is_hard_coded, picked_paths)
+        return [self._changes.real_paths[os_path.dirname(path)] for path in picked_paths]
 
     @cached_property
     def _written_names(self) -> list[str]:
@@ -186,16 +198,16 @@ class FileChoices:
 
     @cached_property
     def _opened_choices(self) -> list[str]:
-        """The opened files, except those that may be mere samples of what others have read."""
+        """The opened files, except those that were only previewed before others read them."""
         if self._watch.has_workers:
             return [name for name in self._opened if self._strings.is_named_after_argument(name)]
-        return [name for name in self._opened if not self._is_sample(name)]
+        return [name for name in self._opened if not self._is_only_previewed(name)]
 
-    def _is_sample(self, name: str) -> bool:
-        return self._watch.absolute(name) in self._samples
+    def _is_only_previewed(self, name: str) -> bool:
+        return self._watch.absolute(name) in self._previewed_files
 
     @cached_property
-    def _samples(self) -> set[str]:
+    def _previewed_files(self) -> set[str]:
         """The first file of each listing, if the run opened no other file in that listing.
 
         Code often opens the first file to read its header, and then hands all files to a library.
@@ -203,14 +215,14 @@ class FileChoices:
         if "0" in self._strings.argument_strings:
             return set()  # The argument is probably an index, which really chose the first file.
 
-        samples = set[str]()
+        previewed = set[str]()
         for listing, result in self._listings.items():
             names = listing.paths_of(result.names)
             if names and self._opened_among(names) == {names[0]}:
                 first_file = self._watch.absolute(names[0])
                 if not self._strings.is_named_after_argument(first_file):
-                    samples.add(first_file)
-        return samples
+                    previewed.add(first_file)
+        return previewed
 
     def _opened_among(self, names: Iterable[str]) -> set[str]:
         return {name for name in names if self.is_opened(name)}

@@ -66,6 +66,13 @@ class FileInput(NamedTuple):
         return " ".join(self.file_types)
 
 
+def _merge_file_types(first: Sequence[str], second: Sequence[str]) -> Sequence[str]:
+    """Return the union of two lists of file types, where an empty list stands for all types."""
+    if not first or not second:
+        return ALL_FILE_TYPES
+    return sorted({*first, *second})
+
+
 class FileRules:
     """Finds the files, folders and listings that one finished run depends on.
 
@@ -125,15 +132,16 @@ class FileRules:
         input_paths = [path for path, file in self.files.items() if file.kind is not Kind.OUTPUT]
         paths = [path for path in (*input_paths, *self._files_in_key) if os_path.isfile(path)]
 
-        has_python_read_all = all(path in self.changes.read for path in paths)
-        if not has_python_read_all:
+        opened_by_python = self.changes.read
+        if any(path not in opened_by_python for path in paths):
             return []
 
-        # Omit the files that the process may have locked. Closing a file releases its POSIX locks.
+        # The caller will open and close these files, which would release the process's POSIX locks
+        # on them. So omit the files that may be locked: databases, and those open for writing.
         return [
             path
             for path in paths
-            if path not in self._watch.rewritten and not self.changes.read[path].is_database
+            if path not in self._watch.rewritten and not opened_by_python[path].is_database
         ]
 
     def is_overlooked(self, name: str) -> bool:
@@ -182,8 +190,9 @@ class FileRules:
         if self.changes.is_in_new_directory(path):
             return False
 
-        # File times lag behind the clock by up to one tick.
-        was_created_during_run = read.status.st_ctime_ns > self._watch.began_ns - TICK_NS
+        # File times can lag behind the system clock by up to one timer tick, so allow for that.
+        run_start_ns = self._watch.began_ns - TICK_NS
+        was_created_during_run = read.status.st_ctime_ns > run_start_ns
         if was_created_during_run and not os_path.exists(path):
             return False  # It was a temporary file, written by native code or another process.
 
@@ -202,25 +211,37 @@ class FileRules:
 
     def _add_probed_files(self) -> None:
         """Add the paths that the run tested or looked for, without opening them."""
-        # A library often requests a file's status just before its native code reads the file.
+        self._add_examined_files()
+        self._require_found_paths_to_exist()
+        self._require_missing_paths_to_stay_missing()
+
+    def _add_examined_files(self) -> None:
+        """Add the data files that were passed to `os.stat`, as is usual before a native read."""
         examined = sorted(self._watch.examined)
-        examined_data = [name for name in examined if self._is_user_data(name) or is_remote(name)]
-        self._add_native_reads(examined_data)
+        data_files = [name for name in examined if self._is_user_data(name) or is_remote(name)]
+        self._add_possibly_read_files(data_files)
 
-        # Paths that the run found must still exist. A listing already checks that for its files.
-        listed = {self._watch.absolute(name) for name in self.listed_names()}
+    def _require_found_paths_to_exist(self) -> None:
+        """Make the result stale if a path disappears that the run found with ``exists()``."""
+        # A path from a directory listing needs no check of its own, as the listing is checked.
+        listed_paths = {self._watch.absolute(name) for name in self.listed_names()}
+
         for name in sorted(self._watch.tested):
-            if self._watch.absolute(name) not in listed and os_path.exists(self._path_of(name)):
-                self._add_probe(FileInput(name, Kind.PRESENCE))
+            is_listed = self._watch.absolute(name) in listed_paths
+            if not is_listed and os_path.exists(self._path_of(name)):
+                self._add_existence_check(FileInput(name, Kind.PRESENCE))
 
-        # Paths that it did not find must still be missing. Their names are stored in the cache, so
-        # skip any that may be a password which the code has merely tried as a path.
+    def _require_missing_paths_to_stay_missing(self) -> None:
+        """Make the result stale if a path appears that the run looked for and did not find."""
         for name in (*self._missing_for_python(), *self._missing_for_native_code()):
-            is_still_missing = not os_path.exists(self._path_of(name))
-            if is_still_missing and not self._secret_filter.may_reveal_secret(name):
-                self._add_probe(FileInput(name))
+            if os_path.exists(self._path_of(name)):
+                continue
 
-    def _add_probe(self, file: FileInput) -> None:
+            # The name is stored in the cache, so skip a password that was merely tried as a path.
+            if not self._secret_filter.may_reveal_secret(name):
+                self._add_existence_check(FileInput(name))
+
+    def _add_existence_check(self, file: FileInput) -> None:
         """Add a check that a path still exists or is still missing, unless the run created it."""
         path = self._path_of(file.name)
         if not self._may_be_input(path) or path in self.changes.written:
@@ -266,34 +287,36 @@ class FileRules:
         return is_on_search_path or self._is_user_data(name)
 
     def _missing_for_native_code(self) -> Iterator[str]:
-        """Yield the missing files that native code or another process may have looked for.
+        """Yield the files that native code or another process may have looked for and not found.
 
-        A missing file matters only if there is a sign that the function can do without it, and so
-        might return something else once the file exists. Existing files may be yielded, too.
+        We cannot see those lookups, so this guesses from the file names in the code and arguments.
+        The caller filters out the files that do exist.
         """
-        strings = self._strings
-        yield from strings.argument_paths
+        yield from self._strings.argument_paths
+        yield from self._missing_files_passed_to_programs()
 
-        # The run passed the name to another program.
-        if self._watch.command_words:
-            for name in self._missing_named_files.values():
-                if name in self._watch.command_words:
-                    yield name
-
-        # The code has the name, and either tests for files or catches the error of a missing one.
-        tests_existence = not files.EXISTENCE_TESTS.isdisjoint(strings.identifiers)
+        # Code that tests for a file, or catches the error of a missing one, can do without it.
+        identifiers = self._strings.identifiers
+        tests_existence = any(test in identifiers for test in files.EXISTENCE_TESTS)
         if tests_existence or self._catches_read_errors:
-            for name in self._missing_named_files.values():
-                if strings.is_named_in_code(name):
-                    yield name
+            yield from self._missing_files_named_in_code()
 
-        # On some platforms `os.path.exists` is native code, so we may not have seen what it tested.
-        uses_native_test = any(test in strings.identifiers for test in NATIVE_TESTS.values())
-        if uses_native_test:
+        # On some platforms `os.path.exists` is native code, so it may have tested any name unseen.
+        if any(test in identifiers for test in NATIVE_TESTS.values()):
             yield from self._missing_named_files.values()
 
         if self._catches_read_errors:
             yield from self._arguments_that_may_have_failed()
+
+    def _missing_files_passed_to_programs(self) -> list[str]:
+        command_words = self._watch.command_words
+        if not command_words:
+            return []
+        return [name for name in self._missing_named_files.values() if name in command_words]
+
+    def _missing_files_named_in_code(self) -> list[str]:
+        names = self._missing_named_files.values()
+        return [name for name in names if self._strings.is_named_in_code(name)]
 
     def _arguments_that_may_have_failed(self) -> Iterator[str]:
         """Yield the file names in the arguments that the function may have failed to read."""
@@ -336,27 +359,34 @@ class FileRules:
             if not (files.is_system_path(word) or is_in_library(word))
         ]
 
-        # Complete names, such as "data/sales.csv"
+        self._add_files_named_in_full(command_words)
+        self._add_files_named_by_patterns(command_words)
+        self._add_named_folders(command_words)
+
+        # A larger value, such as a table, may have a whole column of file names.
+        for value in (*self._strings.argument_values, *self._strings.variable_values):
+            if type(value) not in (str, int, float):
+                self._add_files_in_value(value)
+
+    def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:
+        """Add the files whose complete names, like ``data/sales.csv``, occur in the call."""
         self.named += self._strings.find_files()
         self.named += [word for word in command_words if os_path.isfile(word)]
+
         for name in self.named:
             is_new_input = self._add_input_or_output(FileInput(name))
             if is_new_input:
                 self._add_companions(FileInput(name))
 
-        # Patterns, such as "data/*.csv" and f"data/{year}.csv"
+    def _add_files_named_by_patterns(self, command_words: Sequence[str]) -> None:
+        """Add the files that match a glob like ``"*.csv"``, or an f-string like ``f"{n}.csv"``."""
         for pattern, listings in self._strings.find_globs(command_words):
-            if not self._was_expanded_by_user(pattern):  # If so, `_add_listed_files` handles it.
+            # If the user's code expanded the glob itself, `_add_listed_files` adds the matches.
+            if not self._was_expanded_by_user(pattern):
                 self._add_glob(listings)
+
         for listings in self._strings.find_templates():
             self._add_template(listings)
-
-        self._add_named_folders(command_words)
-
-        # Names inside larger values, such as a column of a table
-        for value in (*self._strings.argument_values, *self._strings.variable_values):
-            if type(value) not in (str, int, float):
-                self._add_files_in_value(value)
 
     def _was_expanded_by_user(self, pattern: str) -> bool:
         return any(
@@ -389,15 +419,15 @@ class FileRules:
         if len(search.found) >= files.MAX_FILES:  # The search stopped early, so warn the user.
             self._watch.is_incomplete = True
 
-        # `_add_named_files` has already handled the first strings of each value.
+        # The first strings of each value are among the call's strings, which were handled earlier.
         handled = self._strings.all_strings
         new_names = {file.name for file in search.found if slashed(file.text) not in handled}
-        names = [
+        data_names = [
             name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
         ]
 
-        self._add_native_reads(names)
-        for name in names:
+        self._add_possibly_read_files(data_names)
+        for name in data_names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
 
@@ -410,7 +440,7 @@ class FileRules:
     def _add_glob(self, listings: Iterable[Listing]) -> None:
         """Add everything that matches a glob which a library expands, and the list of matches."""
         for listing in listings:
-            if not self._check_listable(listing):
+            if not self._check_expandable(listing):
                 continue
 
             names = listing.names()
@@ -426,48 +456,64 @@ class FileRules:
     def _add_template(self, listings: Sequence[Listing]) -> None:
         """Add the files that an f-string such as ``f"{city}.csv"`` may name.
 
+        If the run is known to have used particular matches, for example because it opened them,
+        only those are added. Otherwise native code may have read any match, so all are added.
+
         Args:
             listings: The f-string as a glob (``*.csv``), in each directory that it may refer to.
         """
-        # Find the matches that the run is known to have picked, for example by opening them.
-        picked_by_listing = {}
-        for listing in listings:
-            if self._check_listable(listing):
-                picked_by_listing[listing] = self._choices.chosen_matches(listing)
-        is_any_picked = any(picked_by_listing.values())
+        globs = [listing for listing in listings if self._check_expandable(listing)]
+        used_matches_by_glob = {glob: self._choices.chosen_matches(glob) for glob in globs}
+        has_used_matches = any(used_matches_by_glob.values())
 
-        # If nothing matches at all, the f-string's fields may contain subdirectories.
-        if not is_any_picked and not any(listing.has_matches() for listing in picked_by_listing):
-            for listing in picked_by_listing:
-                self._add_nested_matches(listing)
+        # If nothing matches at all, ``city`` may contain a subdirectory, as in "france/paris".
+        if not has_used_matches and not any(glob.has_matches() for glob in globs):
+            for glob in globs:
+                self._add_nested_matches(glob)
 
-        for listing, picked in picked_by_listing.items():
-            # The working directory is only a fallback, for when nothing was picked elsewhere.
-            is_unused_fallback = listing.directory == "." and is_any_picked
-            if picked or is_unused_fallback:
-                self._add_template_matches(listing, chosen=picked)
-            else:
-                self._add_template_matches(listing, chosen=None)  # Any match may have been read.
+        for glob, used_matches in used_matches_by_glob.items():
+            # The working directory is only a fallback, for when no match was used elsewhere.
+            is_needless_fallback = glob.directory == "." and has_used_matches
+            if used_matches:
+                self._add_used_matches(glob, used_matches)
+            elif not is_needless_fallback:
+                self._add_all_matches(glob)
 
-    def _add_template_matches(self, template: Listing, chosen: Sequence[str] | None) -> None:
-        """Add files that match an f-string such as ``f"data/{name}.csv"``.
+    def _add_used_matches(self, template: Listing, used_matches: Sequence[str]) -> None:
+        """Add the matches of an f-string that the run is known to have read or written."""
+        names = list(used_matches)
 
-        Args:
-            template: The f-string as a directory and a glob pattern.
-            chosen: The matches that the run is known to have used. If None, all matches are added.
-        """
-        names = template.paths() if chosen is None else list(chosen)
-
-        outputs = [name for name in names if self.changes.is_output(self._path_of(name))]
+        # One f-string may serve both ``save("totals")`` and ``load("sales")``. Seeing the write
+        # does not rule out a read by native code, so also add the matches that the call names.
+        outputs = self._outputs_among(used_matches)
         if outputs:
-            # One f-string may serve both ``load("sales")`` and ``save("totals")``. The other
-            # matches are probably outputs of other calls, so keep only those that this call names.
-            names = [*(chosen or ()), *outputs, *self._strings.fill_template(template)]
-        elif chosen is None and self._catches_read_errors:
-            self._add_check_for_new_matches(template, has_matches=bool(names))
+            names += outputs
+            names += self._strings.fill_template(template)
 
-        self._add_native_reads(names, group=template)
+        self._add_matches(template, names)
+
+    def _add_all_matches(self, template: Listing) -> None:
+        """Add the files that match an f-string, when it is unknown which of them the run read."""
+        matches = template.paths()
+
+        outputs = self._outputs_among(matches)
+        if outputs:
+            # The f-string is used for writing, so most matches are probably outputs of other calls.
+            # Add only this call's outputs, and the matches that its own strings name.
+            named_matches = list(self._strings.fill_template(template))
+            self._add_matches(template, outputs + named_matches)
+            return
+
+        if self._catches_read_errors:
+            self._add_check_for_new_matches(template, has_matches=bool(matches))
+        self._add_matches(template, matches)
+
+    def _add_matches(self, template: Listing, names: Sequence[str]) -> None:
+        self._add_possibly_read_files(names, group=template)
         self._add_folders_among(names, template)
+
+    def _outputs_among(self, names: Iterable[str]) -> list[str]:
+        return [name for name in names if self.changes.is_output(self._path_of(name))]
 
     def _add_check_for_new_matches(self, template: Listing, *, has_matches: bool) -> None:
         """Make a new match of an f-string cause a miss, since the run may have missed that file."""
@@ -477,7 +523,10 @@ class FileRules:
             self.listings.setdefault(template, template.names())
 
     def _add_nested_matches(self, template: Listing) -> None:
-        """Add the files that ``DATA / f"{name}.csv"`` may mean if ``name`` contains directories."""
+        """Add the matches of an f-string in all subdirectories of its directory.
+
+        For example, ``DATA / f"{name}.csv"`` refers to a nested file if ``name`` is "2024/sales".
+        """
         directory, pattern = template
         is_bare_suffix = pattern == file_type_of(pattern)  # like ``*.csv``, unlike ``run_*.csv``
         if not is_bare_suffix or not is_specific_path(directory):
@@ -492,7 +541,7 @@ class FileRules:
         if not folder.is_too_large:
             self._add_files_of_type(folder, template)
         elif pattern in folder.file_types():
-            self.too_large.add(directory)
+            self.too_large.add(directory)  # The user will be warned that it is not checked.
 
     def _add_folder(self, name: str) -> None:
         """Make the result depend on the files below a folder that the run may have read.
@@ -511,10 +560,11 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        # If the run only wrote the files that it picked, it may still have read their neighbours.
         picked_by_type = self._choices.chosen_in(path)
         for file_type, picked in picked_by_type.items():
-            if all(self.changes.is_output(self._path_of(file)) for file in picked):
+            # Writing ``total.csv`` does not show that the other CSV files went unread.
+            are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in picked)
+            if are_all_outputs:
                 self._add_all_but_outputs(folder, Listing(name, file_type), outputs=picked)
 
         self._add_all_files_except(name, folder, skipped_types=picked_by_type.keys())
@@ -536,7 +586,8 @@ class FileRules:
         if not is_argument:
             file_types -= SOURCE_TYPES
 
-        # A new file must not cause a miss if other calls write their outputs with the same type.
+        # Add the existing files, and note the types that include no outputs. Only those types are
+        # checked for new files, or one call's output would make other calls' results stale.
         input_only_types = []
         for file_type in sorted(file_types):
             are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
@@ -555,7 +606,7 @@ class FileRules:
         for path in self.changes.added_or_removed:
             is_in_folder = path.startswith(f"{folder_path}/")
             if is_in_folder and not os_path.exists(path) and file_type_of(path) not in chosen_types:
-                self._add_probe(FileInput(path))
+                self._add_existence_check(FileInput(path))
 
     def _add_files_of_type(self, folder: Folder, group: Listing) -> bool:
         """Add a folder's files of one type, without the files that other calls have written there.
@@ -570,11 +621,11 @@ class FileRules:
         names = group.paths_of(folder.names(group.pattern))
         outputs = [name for name in names if self._choices.is_log_or_output_for_call(name)]
         if outputs:
-            self._add_native_reads(outputs, group=group)
+            self._add_possibly_read_files(outputs, group=group)
             self._add_all_but_outputs(folder, group, outputs)
             return False
 
-        self._add_native_reads(names, group=group)
+        self._add_possibly_read_files(names, group=group)
         return bool(names)
 
     def _add_all_but_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
@@ -592,20 +643,16 @@ class FileRules:
             output_shapes.add(FileShape(depth=relative_path.count("/"), pattern=pattern))
 
         names = folder.names(group.pattern, without=output_shapes)
-        self._add_native_reads(group.paths_of(names), group=group)
+        self._add_possibly_read_files(group.paths_of(names), group=group)
 
     def _add_check_for_new_files(self, name: str, file_types: Sequence[str]) -> None:
-        """Make the result depend on which files of these types a folder contains."""
+        """Make the result stale if a folder gains or loses a file of one of these types."""
         path = self._path_of(name)
 
-        # A folder has only one such check, so merge this with any earlier one.
+        # A folder has only one such check, which has to cover the types of any earlier one.
         earlier_check = self.files.get(path)
         if earlier_check is not None:
-            are_both_limited = file_types and earlier_check.file_types
-            if are_both_limited:
-                file_types = sorted({*file_types, *earlier_check.file_types})
-            else:
-                file_types = ALL_FILE_TYPES
+            file_types = _merge_file_types(file_types, earlier_check.file_types)
 
         self.files[path] = FileInput(name, Kind.TREE, file_types=file_types)
 
@@ -620,7 +667,7 @@ class FileRules:
             if os_path.isdir(name):
                 self._add_folder(name)
 
-    def _check_listable(self, listing: Listing) -> bool:
+    def _check_expandable(self, listing: Listing) -> bool:
         """Return whether a glob may be expanded. Record its directory if that is too large."""
         if not self._may_be_input(self._path_of(listing.directory)):
             return False
@@ -643,9 +690,10 @@ class FileRules:
 
             # If the run opened only some of the listed files, the others' contents do not matter.
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
-            self._add_native_reads(names, group=listing)
+            self._add_possibly_read_files(names, group=listing)
 
-            # A subdirectory that the run has also listed gets its own turn in this loop.
+            # Native code may have read the subdirectories. Skip those that the run has listed, since
+            # this loop handles their listings, too.
             unlisted = [name for name in names if Listing(name, "*") not in self._seen_listings]
             self._add_folders_among(unlisted, listing)
 
@@ -661,7 +709,8 @@ class FileRules:
         if result.caller is Caller.LIBRARY and path in self.changes.modified_directories:
             return False
 
-        # A directory that the run created is an input only if the run left it alone, like an inbox.
+        # A directory that the run created itself is an input only if the run put nothing in it
+        # after listing it. An example is an inbox, which somebody else fills.
         if self.changes.is_in_new_directory(path):
             return os_path.isdir(path) and listing.names() == result.names
         return True
@@ -682,20 +731,25 @@ class FileRules:
             for name in file_names_in(strings_in(result))
             if not is_remote(name) and os_path.exists(name)
         ]
-        returned_paths = {self._path_of(name) for name in returned_names if is_specific_path(name)}
-
-        # Skip temporary files and the private files of libraries, unless the result refers to them.
-        temp_prefix = f"{self.changes.real_paths[SHARED_TEMP]}/"
-        for path, write in self.changes.written.items():
-            is_saved_by_user = write.caller is Caller.USER and not path.startswith(temp_prefix)
-            is_returned = not returned_paths.isdisjoint(path_and_parents(path))
-            if is_saved_by_user or is_returned or self._is_user_data(write.name):
-                self._add_input_or_output(FileInput(write.name))
+        self._add_files_written_by_python(returned_names)
 
         # Python does not see what native code writes, but the result may name such a file.
-        for name in returned_names:
-            if self.changes.is_output(self._path_of(name)):
-                self._add_input_or_output(FileInput(name))
+        for name in self._outputs_among(returned_names):
+            self._add_input_or_output(FileInput(name))
+
+    def _add_files_written_by_python(self, returned_names: Iterable[str]) -> None:
+        """Add the written files, except temporary files and the private files of libraries.
+
+        Even those are added if they, or a directory above them, are among the ``returned_names``.
+        """
+        returned_paths = {self._path_of(name) for name in returned_names if is_specific_path(name)}
+        temp_prefix = f"{self.changes.real_paths[SHARED_TEMP]}/"
+
+        for path, write in self.changes.written.items():
+            is_saved_by_user = write.caller is Caller.USER and not path.startswith(temp_prefix)
+            is_returned = any(ancestor in returned_paths for ancestor in path_and_parents(path))
+            if is_saved_by_user or is_returned or self._is_user_data(write.name):
+                self._add_input_or_output(FileInput(write.name))
 
     # --- for all rules --------------------------------------------------------------------------
 
@@ -717,7 +771,7 @@ class FileRules:
         self.files[path] = file
         return True
 
-    def _add_native_reads(self, names: Sequence[str], group: Listing | None = None) -> None:
+    def _add_possibly_read_files(self, names: Sequence[str], group: Listing | None = None) -> None:
         """Add files that native code may have read without Python's knowledge.
 
         Files that belong with them, such as a database's log, are added too. If the files are too

@@ -234,7 +234,7 @@ class CallStrings:
         for text in sorted({*self._complete_names, *command_words}):
             if glob.has_magic(text) and may_name_file(text):
                 listings = self._listings_for(text)
-                yield text, [listing for listing in listings if _is_safe_to_expand(listing)]
+                yield text, [listing for listing in listings if _is_plausible_data_glob(listing)]
 
     def find_templates(self) -> Iterator[list[Listing]]:
         """Turn each name with unknown parts, like ``f"{n}.csv"``, into a glob in each directory."""
@@ -366,7 +366,7 @@ class CallStrings:
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
         directories = dict.fromkeys(["", *existing_paths])  # an ordered set
         if self._outer_directories:
-            self._add_outer_subdirectories(directories)
+            directories |= dict.fromkeys(self._find_outer_subdirectories(directories))
 
         # Descend level by level, to follow a chain such as ``ROOT / "data" / "raw"``.
         names = {*self.all_strings, *self._code_names}
@@ -379,23 +379,24 @@ class CallStrings:
             directories |= dict.fromkeys(current_level)
         return list(directories)
 
-    def _add_outer_subdirectories(self, directories: dict[str, None]) -> None:
-        """Look in the home and parent directories for the code's strings that exist nowhere else.
+    def _find_outer_subdirectories(self, known_directories: Collection[str]) -> list[str]:
+        """Return the directories that the code's strings name in the home or a parent directory.
 
-        This finds ``data`` in ``Path(__file__).parents[1] / "data"``. The results are added to
-        ``directories``, which serves as an ordered set.
+        This finds ``data`` in ``Path(__file__).parents[1] / "data"``. A string is skipped if it
+        already names something in one of the ``known_directories``, or in one found here.
         """
         # Try the most likely names only, to limit the total number of lookups on disk.
-        lookups_per_name = len(directories) + len(self._outer_directories)
+        lookups_per_name = len(known_directories) + len(self._outer_directories)
         max_names = MAX_SEARCHED // lookups_per_name
         likely_names = self._rank_directory_names(self.code_strings)[:max_names]
 
+        found: list[str] = []
         for name in likely_names:
-            is_found = any(os_path.exists(os_path.join(parent, name)) for parent in directories)
-            if not is_found:
-                for path in self._outer_candidate_paths(name):
-                    if os_path.isdir(path):
-                        directories[path] = None
+            parents = (*known_directories, *found)
+            if any(os_path.exists(os_path.join(parent, name)) for parent in parents):
+                continue
+            found += [path for path in self._outer_candidate_paths(name) if os_path.isdir(path)]
+        return found
 
     def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
         """Return the existing directories among the first combinations of a parent and a name."""
@@ -448,21 +449,24 @@ class CallStrings:
         directories = []
         if self.uses_home_directory:
             directories.append(os_path.expanduser("~"))
-
-        goes_to_parents = not _PARENT_FUNCTIONS.isdisjoint(
-            self.identifiers
-        )  # as in ``path.parent``
-        if goes_to_parents:
-            starting_points = self.paths[:MAX_DIRECTORIES]
-            knows_working_directory = not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers)
-            if knows_working_directory:
-                starting_points.append(os_path.abspath(""))
-
-            for path in starting_points:
-                parents_below_root = PurePath(path).parents[:-1]
-                directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
-
+        if self._uses_any_of(_PARENT_FUNCTIONS):  # as in ``path.parent``
+            directories += self._parents_of_known_paths()
         return list(dict.fromkeys(directories))
+
+    def _parents_of_known_paths(self) -> list[str]:
+        """Return the nearest few directories above each path that the code has, except ``/``."""
+        known_paths = self.paths[:MAX_DIRECTORIES]
+        if self._uses_any_of(ABSOLUTE_PATH_FUNCTIONS):  # as in ``Path.cwd()``
+            known_paths.append(os_path.abspath(""))
+
+        directories = []
+        for path in known_paths:
+            parents_below_root = PurePath(path).parents[:-1]
+            directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
+        return directories
+
+    def _uses_any_of(self, identifiers: frozenset[str]) -> bool:
+        return not identifiers.isdisjoint(self.identifiers)
 
     def _candidate_paths(self, name: str) -> list[str]:
         return [_join(directory, name) for directory in self._search_directories[:MAX_DIRECTORIES]]
@@ -472,40 +476,50 @@ class CallStrings:
 
     def _listings_for(self, pattern: str) -> list[Listing]:
         """Return a listing for a glob in each named directory, and in the working directory."""
+        max_named = MAX_DIRECTORIES - 1  # leaves room for the working directory
         listings = [
             Listing.from_glob(pattern.lstrip("/"), directory)
-            for directory in self.named_directories[: MAX_DIRECTORIES - 1]
+            for directory in self.named_directories[:max_named]
         ]
-
-        # Also try the working directory. But a recursive pattern such as ``**/*.csv`` probably
-        # belongs to a named directory if there is one, so do not search the whole project then.
-        is_recursive = pattern.startswith("**")
-        if not (is_recursive and self._data_directories):
+        if self._may_apply_to_working_directory(pattern):
             listings.append(Listing.from_glob(expand_home(pattern), start=""))
 
         # Never list the root directory: a string such as "/*.csv" is the end of a longer pattern.
-        return [listing for listing in dict.fromkeys(listings) if listing.directory.strip("/")]
+        unique_listings = dict.fromkeys(listings)
+        return [listing for listing in unique_listings if listing.directory.strip("/")]
+
+    def _may_apply_to_working_directory(self, pattern: str) -> bool:
+        # A recursive glob such as ``**/*.csv`` probably belongs to a data directory that the call
+        # names. The whole project is searched only if there is no such directory.
+        if pattern.startswith("**"):
+            return not self._data_directories
+        return True
 
     # --- strings that name nothing by themselves ------------------------------------------------
 
     @cached_property
     def _names_never_used_whole(self) -> set[str]:
-        """The base names of the strings that the code uses only as keys, or to begin longer paths.
+        """The base names of the strings that the code never uses as a complete path.
 
-        With ``DATA / "a.csv"``, the result depends on one file, and not on all of ``DATA``.
+        If the code only has ``DATA / "a.csv"``, then ``DATA`` is just the start of a path. The
+        result then depends on that one file, and not on the whole directory.
         """
+        # The literals, variables and attributes that serve only as keys, or to begin longer paths
         partial_sources = find_never_used_as_whole_path(
             self.codes, self.function_code, frozenset(self._parameters_naming_entries())
         )
 
         all_names = {_base_name(directory) for directory in self.package_directories}
-        used_whole = set[str]()
+        names_used_whole = set[str]()
         for source, text in self._strings_with_sources():
             name = _base_name(text)
             all_names.add(name)
-            if source not in partial_sources and name not in self._unread_setting_names:
-                used_whole.add(name)
-        return all_names - used_whole
+
+            if source in partial_sources:
+                continue
+            if name not in self._unread_setting_names:
+                names_used_whole.add(name)
+        return all_names - names_used_whole
 
     def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str]]:
         """Pair each string with how the code refers to it: by a literal, variable or attribute."""
@@ -533,9 +547,10 @@ class CallStrings:
 
     @cached_property
     def _unread_setting_names(self) -> set[str]:
-        """The base names that occur only in attributes of arguments that the code never reads.
+        """The file and folder names in those attributes of the arguments that the code never reads.
 
-        Settings such as ``args.output_dir`` are passed to all steps, but serve only a later one.
+        A script often passes the same ``args`` object to all its steps. A step that never reads
+        ``args.output_dir`` does not depend on that directory, unless it gets the name elsewhere.
         """
         unread_attributes = self._find_unread_attributes()
         if not unread_attributes:
@@ -553,7 +568,7 @@ class CallStrings:
     def _find_unread_attributes(self) -> set[str]:
         """Return the attributes of the arguments that the code neither reads nor mentions."""
         records = [value for value in self.arguments.values() if is_plain_record(value)]
-        uses_reflection = not _REFLECTION.isdisjoint(self.identifiers)  # such as `getattr`
+        uses_reflection = self._uses_any_of(_REFLECTION)  # such as `getattr`
         if not records or uses_reflection:
             return set()
 
@@ -563,7 +578,8 @@ class CallStrings:
         unread = set[str]()
         for record in records:
             attribute_names = set(attributes(record))
-            # If the code reads none of the attributes, it hands the object to a library, which may.
+            # If the code mentions no attribute at all, it presumably passes the object to a
+            # library, which may read any of them.
             if attribute_names & mentioned:
                 unread |= attribute_names - mentioned
         return unread
@@ -600,7 +616,8 @@ class CallStrings:
         """
         candidates = [self._fill_in_arguments(text)]
 
-        # A helper's parameter may have a different value than our argument of the same name.
+        # In a helper function, ``year`` need not be the cached function's argument of that name.
+        # So also try the string with all of its fields unknown.
         is_in_helper = text not in self.function_strings
         if is_in_helper:
             candidates.append(_blank_out_fields(text))
@@ -641,8 +658,7 @@ class CallStrings:
     def possible_names(self) -> set[str]:
         """Return the call's strings and paths, and the names that it may build from them.
 
-        Arguments are filled into f-strings, and joined with suffixes. ``{}`` stands for an unknown
-        part.
+        ``{}`` stands for an unknown part of a name.
         """
         names = {*self.all_strings, *self.paths}
 
@@ -654,17 +670,20 @@ class CallStrings:
         file_arguments = sorted(text for text in self.argument_strings if may_name_file(text))
         names.update(self._find_derived_files(file_arguments))
 
-        # Names that are built by f-strings
+        names.update(self._possible_format_results())
+        return names
+
+    def _possible_format_results(self) -> Iterator[str]:
+        """Yield what the code's f-strings may produce, with ``{}`` for each unknown part."""
         format_strings = sorted(text for text in self.code_strings if _FORMAT_FIELD().search(text))
         for format_string in format_strings:
-            names.add(_blank_out_fields(format_string))
-            names.add(self._fill_in_arguments(format_string))
+            yield _blank_out_fields(format_string)
+            yield self._fill_in_arguments(format_string)
 
-        # A helper may receive any argument under another name.
+        # A helper function may receive an argument under any name, so try each one in each string.
         combinations = product(format_strings, sorted(self.argument_strings))
         for format_string, argument in islice(combinations, MAX_SEARCHED):
-            names.add(_blank_out_fields(format_string).replace("{}", argument))
-        return names
+            yield _blank_out_fields(format_string).replace("{}", argument)
 
 
 def is_specific_path(path: str) -> bool:
@@ -683,27 +702,38 @@ def is_specific_path(path: str) -> bool:
     return not os_path.exists(f"{prefix}pyproject.toml")
 
 
-def _is_safe_to_expand(listing: Listing) -> bool:
-    """Return whether a glob from an argument matches something, and stays within data folders.
+def _is_plausible_data_glob(listing: Listing) -> bool:
+    """Return whether a string from an argument should be treated as a glob for data files.
 
     The visitors of a web application may choose the arguments, and any text may contain a ``*``.
+    So the glob must be harmless, stay within a data folder, and seem to match something.
     """
     directory, pattern = listing
-    reaches_hidden_or_parent = "/." in f"/{pattern}"  # as in ``*/.ssh`` or ``*/../``
-    is_too_slow = pattern.count("**") > 1
-    is_probably_prose = " " in pattern
-    if reaches_hidden_or_parent or is_too_slow or is_probably_prose:
+    if _is_suspicious_glob(pattern):
         return False
 
     # In the working directory, allow ``*.csv``, but no search through its subdirectories.
     if directory == ".":
         return "/" not in pattern and listing.has_matches()
-    if not is_specific_path(directory) or contains_system_folder(f"{os_path.realpath(directory)}/"):
+    if not _is_data_folder(directory):
         return False
 
-    if "**" in pattern and not is_searchable(directory):
-        return True  # The caller will not expand it either, but will warn that it is too large.
-    return listing.has_matches()
+    # Assume that a huge tree has matches, so that the user is warned that it cannot be checked.
+    is_too_large_to_search = "**" in pattern and not is_searchable(directory)
+    return is_too_large_to_search or listing.has_matches()
+
+
+def _is_suspicious_glob(pattern: str) -> bool:
+    reaches_hidden_or_parent = "/." in f"/{pattern}"  # as in ``*/.ssh`` or ``*/../``
+    is_too_slow = pattern.count("**") > 1
+    is_probably_prose = " " in pattern
+    return reaches_hidden_or_parent or is_too_slow or is_probably_prose
+
+
+def _is_data_folder(directory: str) -> bool:
+    if not is_specific_path(directory):
+        return False
+    return not contains_system_folder(f"{os_path.realpath(directory)}/")
 
 
 def _join(directory: str, name: str) -> str:

@@ -405,27 +405,27 @@ class InputChecker(NamedTuple):
                 state = files.read_presence(self.path_of(wanted))
             case Kind.LINK:
                 state = self._hash_link_target(self.path_of(wanted))
-            case Kind.TREE:
+            case Kind.TREE:  # the names of all files below a folder
                 folder = Folder(self.path_of(wanted), is_excluded=self.pattern_for_path)
                 state = folder.hash_names(file_types=os.fsdecode(wanted.pattern).split())
             case Kind.LISTING:
                 state = digest_of(self._listing_of(wanted).names())
-            case Kind.GLOBAL:
+            case Kind.GLOBAL:  # a global variable
                 state = self.hash_global(name)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
-            case Kind.SETTINGS:
+            case Kind.SETTINGS:  # all environment variables that the code mentions
                 state = environment.settings_digest(self.read_settings())
-            case Kind.CHECKOUT:
+            case Kind.CHECKOUT:  # where the project and the user's home are
                 state = digest_of([self.project, self.directory_of(Root.HOME)])
-            case Kind.DOUBLE:
+            case Kind.DOUBLE:  # whether a mock or other test double is in place
                 state = digest_of(name in doubles.in_place())
-            case Kind.UNTRACKED:
+            case Kind.UNTRACKED:  # whether a pattern is still in the ``untracked`` option
                 state = digest_of(name in self.untracked)
-            case Kind.PICKLED:
-                # Loading the pickle will import the library anyway, so compare the loaded version.
+            case Kind.PICKLED:  # the version of a library whose objects are in the result
+                # Unpickling the result will import the library anyway, so use the loaded version.
                 state = digest_of(wanted.present_version()) if _try_import(name) else None
-            case Kind.LIBRARY:
+            case Kind.LIBRARY:  # the version of a library that the function uses
                 version = wanted.present_version()
                 state = digest_of(version) if version else None
             case Kind.SECRET:
@@ -448,7 +448,10 @@ class InputChecker(NamedTuple):
     # --- nested cached calls --------------------------------------------------------------------
 
     def report_to_callers(self, inputs: Sequence[Input]) -> None:
-        """Record a result's inputs for the cached functions that are running around this call."""
+        """Make the inputs of a nested cached call inputs of the cached functions that called it.
+
+        A cache hit reads nothing itself, so those functions would not otherwise learn of them.
+        """
         if not is_watched():
             return
 
@@ -460,7 +463,13 @@ class InputChecker(NamedTuple):
                 self._report_to(watch, recorded, name)
 
     def _report_to(self, watch: Watch, recorded: Input, name: str) -> None:
-        """Record a nested call's input in an outer function's watch, as if that had used it."""
+        """Record an input of a nested cached call as if the calling function had used it itself.
+
+        Args:
+            watch: Collects the inputs of the calling function.
+            recorded: The input, as stored with the nested call's result.
+            name: Its path on this machine, or the name of the variable.
+        """
         match recorded.kind:
             case Kind.FILE | Kind.SIZE_AND_TIME:
                 watch.record_read(name, Caller.USER)
@@ -531,7 +540,10 @@ def _directory_of_owner(project: str) -> str:
 def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]) -> bool:
     """Return whether a result contains a path that begins with one of the prefixes.
 
-    This searches the strings in ``value``, and samples of its serialized form in ``buffers``.
+    Args:
+        prefixes: Directories, each with a final slash.
+        value: The result, whose strings are searched.
+        buffers: Its serialized form, of which only samples are searched.
     """
     if not prefixes:
         return False
