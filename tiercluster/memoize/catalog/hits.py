@@ -62,7 +62,8 @@ class Hits:
             overheads_s, self._overheads_s = self._overheads_s, defaultdict(float)
         deadline = monotonic() + timeout_s
 
-        # This comes first, because pruning deletes the results of versions that seem unused.
+        # Report the code versions first, in case time runs out. That matters more than the counts,
+        # because pruning deletes the results of versions that seem unused.
         yield from self._report_versions_in_use(overheads_s.keys(), deadline)
 
         overhead_by_function = defaultdict[CatalogKeys, float](float)

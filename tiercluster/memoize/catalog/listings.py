@@ -111,7 +111,8 @@ class ListedFunction:
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
 
-        # One record is enough to tell the function's name, and what kind of keys a version has.
+        # Read one record of each version. It tells the function's name, and whether the version
+        # uses default keys. Versions that are known to use those need not be read again.
         unread_versions = keys_by_version.keys() - self._default_key_versions
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
@@ -182,7 +183,7 @@ class ListedFunction:
             parsed = ResultKey.parse(key)
             if parsed is not None and parsed.prefix == self._records_prefix:
                 groups[parsed.version.decode()].append(key)
-            else:
+            else:  # The result has a custom key, which contains no version.
                 groups[NO_VERSION].append(key)
         return groups
 
@@ -226,25 +227,15 @@ class ListedFunction:
     def _count_default_key_results(
         self, version: str, record_keys: Sequence[bytes]
     ) -> Procedure[None]:
-        """Add results to the totals, mostly without reading the records that describe them.
+        """Add the number and size of results to the totals, mostly without reading their records.
 
         This is for a function without ``key=``. The key of each of its results differs from the key
         of the record only in the prefix, so the results can be looked up directly.
         """
-        prefix = self.api.space.starting_with(f"{self.name}:")
-        result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
-        peek, has_result = yield from catalog.peek_results(self.api, result_keys)
-
-        # A result with an invalidated tag is still stored, but does not count.
-        stored_headers = compress(peek.heads, has_result)
-        invalidated_headers = yield from catalog.find_invalidated(self.api, stored_headers)
+        sizes = yield from self._peek_result_sizes(record_keys)
 
         keys_of_unknown_size = []
-        entries = zip(record_keys, peek.heads, peek.sizes, strict=True)
-        for record_key, header, entry_bytes in compress(entries, has_result):
-            if header in invalidated_headers:
-                continue
-            size_bytes = value_size(header, entry_bytes)
+        for record_key, size_bytes in sizes:
             if size_bytes:
                 self._result_count += 1
                 self._bytes_by_version[version] += size_bytes
@@ -254,6 +245,27 @@ class ListedFunction:
         # Where the store does not know a result's size, its record does.
         records = yield from self._read_records(keys_of_unknown_size)
         self._add_to_totals(records)
+
+    def _peek_result_sizes(
+        self, record_keys: Sequence[bytes]
+    ) -> Procedure[list[tuple[bytes, int]]]:
+        """Pair each record's key with the size of its result, which is 0 if the store cannot tell.
+
+        A record is omitted if its result is gone, or if one of the result's tags was invalidated.
+        """
+        prefix = self.api.space.starting_with(f"{self.name}:")
+        result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
+        peek, has_result = yield from catalog.peek_results(self.api, result_keys)
+
+        stored_headers = compress(peek.heads, has_result)
+        invalidated_headers = yield from catalog.find_invalidated(self.api, stored_headers)
+
+        entries = zip(record_keys, peek.heads, peek.sizes, strict=True)
+        return [
+            (record_key, value_size(header, entry_bytes))
+            for record_key, header, entry_bytes in compress(entries, has_result)
+            if header not in invalidated_headers
+        ]
 
     def _add_to_totals(self, records: Sequence[Record]) -> None:
         self._result_count += len(records)
@@ -291,6 +303,7 @@ class Listing:
         """
         scan = scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
         while not scan.is_done:
+            # A scan mixes the keys of all functions, so collect many before sorting them out.
             buffered_keys: list[bytes] = []
             while not scan.is_done and len(buffered_keys) < MAX_BUFFERED_KEYS:
                 page = yield from scan.encoded_keys()
@@ -303,20 +316,18 @@ class Listing:
         return [function for function in self._functions.values() if function.name]
 
     def find_current_versions(self, functions: Collection[ListedFunction]) -> Procedure[None]:
-        """Determine which code versions of these functions are current, by their newest results.
+        """Find out which code version of each function has stored the newest result.
 
-        So far, only one record of each version has been read, which gives a guess at the newest
-        version. That version usually has the most records, so reading them is avoided if possible.
+        So far, only one record of each version has been read, and the version with the newest of
+        those is the favourite. It usually has the most records, so we try not to read them.
         """
-        # First find the newest record of every version except the guessed one.
-        checked_versions = {function: function.other_versions for function in functions}
-        yield from self._find_newest_records(checked_versions)
+        # Read all versions except the favourite. If none has a newer record, the favourite wins.
+        rivals = {function: function.other_versions for function in functions}
+        yield from self._find_newest_records(rivals)
 
-        # Where one of those has turned out to be newer, the guessed version must be read as well.
-        unchecked_versions = {
-            function: function.other_versions - checked_versions[function] for function in functions
-        }
-        yield from self._find_newest_records(unchecked_versions)
+        # A favourite that was overtaken is now among the other versions, and must be read as well.
+        overtaken = {function: function.other_versions - rivals[function] for function in functions}
+        yield from self._find_newest_records(overtaken)
 
     def stats(self) -> Procedure[list[FunctionStats]]:
         """Return the statistics of all functions, largest first."""
@@ -341,21 +352,22 @@ class Listing:
         keys_by_function = dict(self._group_by_function(keys))
 
         all_stats = []
-        functions_to_list = len(keys_by_function)
+        nameless_count = 0
         with suppress(DeadlineExceeded):
             sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
             # A function without a name has no valid entries, so there is nothing to list.
             named = [function for function in sizes if function.name]
             nameless_count = len(sizes) - len(named)
-            functions_to_list -= nameless_count
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:
                 stats = yield from _compute_stats(function, keys_by_function[function])
                 all_stats.append(stats)
 
-        is_partial = len(keys) == max_keys or len(all_stats) < functions_to_list
+        has_unread_keys = len(keys) == max_keys
+        has_unlisted_functions = len(all_stats) < len(keys_by_function) - nameless_count
+        is_partial = has_unread_keys or has_unlisted_functions
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:
@@ -391,6 +403,7 @@ def _estimate_sizes(
     keys_by_function: _KeysByFunction, deadline: float
 ) -> Procedure[dict[ListedFunction, int]]:
     """Estimate how many bytes each function stores, for as many functions as time allows."""
+    # Begin with the functions that have the most entries, in case time runs out.
     functions = list(keys_by_function)
     functions.sort(key=lambda function: len(keys_by_function[function]), reverse=True)
 
@@ -408,11 +421,14 @@ def _compute_stats(function: ListedFunction, keys: Sequence[bytes]) -> Procedure
     """Compute the statistics of one function from the given keys of its catalog entries."""
     yield from function.count_results(keys)
 
-    # These are the two passes of `Listing.find_current_versions`, without the scans.
-    other_versions = function.other_versions
-    if other_versions:
-        yield from function.find_newest_records(keys, other_versions)
-        yield from function.find_newest_records(keys, function.other_versions - other_versions)
+    # Find the newest code version. The one that seems newest so far usually has the most records,
+    # so those are read only if another version turns out to have a newer one.
+    rivals = function.other_versions
+    if rivals:
+        yield from function.find_newest_records(keys, rivals)
+        overtaken = function.other_versions - rivals
+        yield from function.find_newest_records(keys, overtaken)
+
     return (yield from function.read_stats())
 
 

@@ -46,7 +46,7 @@ class Pruning:
         Args:
             unused_s: For how long a version must have been unused.
             is_dry: Only count the results, and delete nothing.
-            current: The caller's code version, if it has one. See `_superseded_versions`.
+            current: The version of the code that the caller runs, if known. It is always kept.
 
         Raises:
             Unavailable: An outage hides some entries, which may show that a version is in use.
@@ -59,15 +59,15 @@ class Pruning:
         unused = {version for version in superseded if last_uses[version] <= cutoff}
 
         count = yield from self._delete(self._api, self._results_prefix, unused, is_dry=is_dry)
-        if not is_dry:
+        if not is_dry:  # Also delete the metadata of those results.
             yield from self._delete(self._catalog_api, self._catalog_prefix, unused, is_dry=False)
         return count
 
     def _read_last_uses(self, cutoff: float) -> Procedure[dict[str, float]]:
         """Return the Unix time at which each code version last stored a result or had a hit.
 
-        Once a version is known to have been used after ``cutoff``, no more of its entries are read.
-        So its time may not be the latest.
+        The caller only compares these times with ``cutoff``. So once a version is known to have
+        been used after that, its other entries are not read, and its time may not be the latest.
         """
         last_uses = defaultdict[str, float](float)
         scan = scans.KeyScan(self._catalog_api, self._catalog_prefix, match=None, limit=None)
@@ -112,8 +112,10 @@ class Pruning:
 def _superseded_versions(last_uses: Mapping[str, float], current: str | None) -> list[str]:
     """Return the code versions that another version for the same Python release has replaced.
 
-    If ``current`` is given, it replaces the other versions of its Python release, and the versions
-    of other releases all stay. Otherwise the version that each release has used last stays.
+    Args:
+        last_uses: The time at which each version was last used.
+        current: If given, this replaces the other versions of its Python release, and versions of
+            other releases are kept. If None, each release keeps its most recently used version.
     """
     if current is None:
         oldest_first = sorted(last_uses, key=lambda version: last_uses[version])

@@ -43,6 +43,7 @@ def current_versions(records: Iterable[Record], known_current: str | None = None
     if versions and versions[-1] == NO_VERSION:
         return frozenset([NO_VERSION])
 
+    # The versions are in order of age, so the last one for each release wins.
     newest_by_python = {
         python_release_of(version): version for version in versions if version != NO_VERSION
     }

@@ -62,14 +62,14 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
     """Walk up the stack to find out whether the user's code or a library caused an access.
 
     The nearest frame outside the standard library decides which of the two it was. The walk then
-    goes on, to find out whether that code was running on behalf of an import.
+    goes on, because the files that a library reads while it is being imported are ignored.
 
     Returns:
         None if the access is not an input, because tiercluster or the import system caused it.
         With ``ignore_libraries``, also None if a library caused it.
     """
     caller = None
-    # In a thread pool, `run_job` is the outermost frame that works for the cached function.
+    # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
         if role is CodeRole.APPLICATION and caller is None:
@@ -85,7 +85,8 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
             return caller if caller is Caller.USER else None
         frame = frame.f_back
 
-    # Without a caller, the user passed a standard function, as in ``to_thread(path.read_text)``.
+    # If there were only frames of the standard library, the user must have scheduled one of its
+    # functions directly, as in ``asyncio.to_thread(path.read_text)``.
     return caller or Caller.USER
 
 

@@ -131,20 +131,22 @@ class DependsOn:
         all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
         parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
 
-        missing = [
+        unavailable = [
             parameter.name
             for parameter in parameters
             if parameter.default is parameter.empty and parameter.name not in available
         ]
-        if not missing:
+        if not unavailable:
             passed = [parameter.name for parameter in parameters if parameter.name in available]
             symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
             self._probes.append(_Probe(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
-            raise ValueError(f"a lambda in depends_on takes {missing[0]!r}, which is no argument")
+            raise ValueError(
+                f"a lambda in depends_on takes {unavailable[0]!r}, which is no argument"
+            )
 
-        # The cached function may itself call a named function, with other arguments. One result
-        # does not cover that, so the function's code goes into the key as well.
+        # The cached function may itself call this function, with other arguments. A single result
+        # would not show every change that matters then, so the code goes into the key as well.
         if parameters and not is_lambda:
             self.code.append(function)
 

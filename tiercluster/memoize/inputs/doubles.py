@@ -32,7 +32,8 @@ def in_place() -> set[str]:
     """Return a description of each patched attribute, plus `ANY` if tests are running."""
     patched_attributes = _attributes_patched_by_mock()
 
-    # A running pytest always has some of these, which it uses to patch its own classes.
+    # pytest also uses `MonkeyPatch` on its own classes. Those patches are skipped, but they show
+    # that pytest is running.
     monkeypatches = _find_instances("_pytest.monkeypatch", "MonkeyPatch")
     for monkeypatch in monkeypatches:
         for owner, attribute, _old_value in getattr(monkeypatch, "_setattr", ()):

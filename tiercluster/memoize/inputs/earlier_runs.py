@@ -41,6 +41,7 @@ class InputsByCaller(Generic[T]):
             for_library: Also remember it for the library that the user's function is calling, so
                 that it applies to every other function that uses this library.
         """
+        # Walk up to the user's code. The last library on the way is the one that it has called.
         library = None
         while frame is not None and not is_user_frame(frame):
             if role_of(frame.f_code.co_filename) is CodeRole.APPLICATION:

@@ -89,10 +89,11 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     """Record an opened file as read, written or both, depending on the flags of `os.open`."""
     name = os.fsdecode(path)
 
-    # Reads by the import system are ignored. But `pkgutil.get_data` reads data files through it,
-    # so in that case start looking for the caller one frame further up.
-    is_package_data = frame.f_code.co_qualname == "FileLoader.get_data"
-    caller = find_caller_for_file(name, frame.f_back if is_package_data else frame)
+    # A read that comes from the import system has no caller, and is ignored. But `pkgutil.get_data`
+    # reads data files through the import system's loader, so look past that one frame.
+    is_in_loader = frame.f_code.co_qualname == "FileLoader.get_data"
+    calling_frame = frame.f_back if is_in_loader else frame
+    caller = find_caller_for_file(name, calling_frame)
     if caller is None:
         return
 
@@ -134,7 +135,7 @@ def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object)
     name = os.fsdecode(target)
     for watch in watches_of_file(name):
         watch.record_write(name, caller)
-        if os_path.isdir(source):
+        if os_path.isdir(source):  # The event is raised before the rename happens.
             watch.record_new_directory(name)
 
 
@@ -370,8 +371,8 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
     if watch is None:  # No cached function is running.
         return
 
-    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new. A
-    # read by the user's code outranks any later read, and one by a library only another library's.
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
+    # After a read by the user's code, no read does. After one by a library, only the user's does.
     earlier_caller = watch.fully_recorded.get(name)
     if earlier_caller is Caller.USER:
         return
@@ -399,8 +400,8 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        The caller whose further reads of this variable can be skipped, because all those functions
-        have already recorded one. None if no read may be skipped.
+        Whose later reads of this variable would add nothing new, and can be skipped: everyone's
+        (`Caller.USER`), only those of libraries (`Caller.LIBRARY`), or nobody's (None).
     """
     # ``os.environ.get(name)`` asks for one variable, but ``os.environ[name]`` is also how
     # ``dict(os.environ)`` reads all of them.
@@ -426,4 +427,4 @@ def _record_variable(
     if caller is Caller.LIBRARY and environment.selects_service(name):
         # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
-    return min(recorded_callers, default=Caller.USER)  # LIBRARY is less than USER.
+    return Caller.LIBRARY if Caller.LIBRARY in recorded_callers else Caller.USER

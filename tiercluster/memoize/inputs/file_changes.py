@@ -65,7 +65,7 @@ class FileChanges:
         if path in self.added_or_removed:
             return True
 
-        # An empty file counts as missing, since merely reading a database can create an empty log.
+        # Ignore empty files, since merely reading a database can create an empty log beside it.
         if status is None or status.st_size == 0:
             return False
 
@@ -107,8 +107,8 @@ class FileChanges:
         if has_started_program or has_write_mode:
             return True
 
-        # The first letters of a string may be an SQL command, as in "COPY sales TO 'out.csv'".
-        sql_commands = [text.lstrip()[:5].upper().strip() for text in code_strings]
+        # A string may begin with an SQL command that writes, as in "COPY sales TO 'out.csv'".
+        sql_commands = [text.lstrip()[: len("COPY ")].upper().strip() for text in code_strings]
         words = [*self._strings.identifiers, *sql_commands]
         writer_pattern = _NATIVE_WRITER()  # matches names such as ``to_parquet`` or ``imwrite``
         return any(writer_pattern.fullmatch(word) for word in words)

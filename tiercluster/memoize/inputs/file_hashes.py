@@ -64,14 +64,14 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if not unknown_files:
         return digests
 
-    # A file can change without getting a new stamp if it was modified within the last clock tick,
-    # or if it is in /proc, where files have no size.
+    # Not every stamp identifies the contents. A file that was modified within the last clock
+    # tick can change again without a new timestamp, and files in /proc always report size 0.
     reliable_stamps = {
         path: stamp_of(status)
         for path, status in unknown_files.items()
         if status.st_size and is_settled(status)
     }
-    digests |= _look_up_in_shared_table(reliable_stamps)
+    digests |= _look_up_in_shared_table(reliable_stamps)  # filled by the user's other processes
 
     files_to_read = {path: status for path, status in unknown_files.items() if path not in digests}
     if files_to_read:

@@ -168,7 +168,7 @@ class FileRules:
     # --- rule 1: what the run opens or looks for ------------------------------------------------
 
     def _add_opened_files(self) -> None:
-        """Add the data files that Python opened for reading."""
+        """Add the data files that Python opened for reading as inputs of the cached result."""
         for path, read in self.changes.read.items():
             if not (self._may_be_input(path) and self._is_input_data(path, read)):
                 continue
@@ -176,7 +176,8 @@ class FileRules:
             if self._is_requested_by_user(read.name, read.caller) or self._is_in_project(path):
                 file = FileInput(read.name)
             else:
-                # A colleague's machine may lack the downloads and settings of a library.
+                # This is a library's download or setting. A colleague's machine may lack it, which
+                # should not cause a miss.
                 file = FileInput(read.name, other_valid_states=(ABSENT,))
 
             self.files[path] = file
@@ -205,7 +206,7 @@ class FileRules:
         # If a library both reads and changes a file, it keeps its own state there.
         if path in self._watch.rewritten:
             return False
-        if read.is_database and self.changes.has_changed(path):  # SQLite's writes are not seen.
+        if read.is_database and self.changes.has_changed(path):  # We cannot see SQLite write.
             return False
         return self._is_requested_by_user(read.name, read.caller) or not self._is_software(path)
 
@@ -256,15 +257,17 @@ class FileRules:
 
     def _missing_for_python(self) -> Iterator[str]:
         """Yield the relevant files that Python tested for or tried to open, and did not find."""
+        # Failed tests, as with `os.path.exists`
         for name, caller in list(self._watch.missing.items()):
             if caller is Caller.USER or self._is_relevant_library_lookup(name):
                 yield name
 
-        for read in self.changes.read.values():
-            if read.status is None:
-                is_requested = self._is_requested_by_user(read.name, read.caller)
-                if is_requested or self._is_relevant_library_lookup(read.name):
-                    yield read.name
+        # Failed calls of `open`
+        failed_reads = [read for read in self.changes.read.values() if read.status is None]
+        for read in failed_reads:
+            is_requested = self._is_requested_by_user(read.name, read.caller)
+            if is_requested or self._is_relevant_library_lookup(read.name):
+                yield read.name
 
     def _is_relevant_library_lookup(self, name: str) -> bool:
         """Return whether the result depends on a missing file that a library looked for.
@@ -433,9 +436,11 @@ class FileRules:
 
     def _may_read_all_of(self, collection: Any, sample: Sequence[str]) -> bool:
         """Judge from a sample whether the run may have read all files in a collection."""
-        # Without another argument to choose by, opening one file was only a look at the data.
+        # A function can select some of the files only if another argument tells it which.
         has_other_argument = any(value is not collection for value in self._strings.argument_values)
-        return not has_other_argument or self._choices.may_read_unopened(sample)
+        if not has_other_argument:
+            return True
+        return self._choices.may_read_unopened(sample)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
         """Add everything that matches a glob which a library expands, and the list of matches."""
@@ -444,7 +449,8 @@ class FileRules:
                 continue
 
             names = listing.names()
-            # Reading a glob without matches fails, so that matters only if the code carries on.
+            # A library fails on a glob without matches. So unless the code catches such errors, a
+            # glob without matches was not used, and its list of matches is not an input.
             if names or self._catches_read_errors:
                 self.listings.setdefault(listing, names)
 
@@ -635,7 +641,8 @@ class FileRules:
         """
         folder_path = self._path_of(group.directory)
 
-        # Describe each output by its depth in the folder, and a glob such as ``plot_*.png``.
+        # A file resembles an output if it lies at the same depth below the folder, and matches the
+        # same glob, such as ``plot_*.png``.
         output_shapes = set()
         for output in outputs:
             relative_path = os_path.relpath(self._path_of(output), folder_path)
@@ -692,8 +699,8 @@ class FileRules:
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
             self._add_possibly_read_files(names, group=listing)
 
-            # Native code may have read the subdirectories. Skip those that the run has listed, since
-            # this loop handles their listings, too.
+            # Native code may have read the subdirectories. Skip those that the run has listed,
+            # since this loop handles their listings, too.
             unlisted = [name for name in names if Listing(name, "*") not in self._seen_listings]
             self._add_folders_among(unlisted, listing)
 
@@ -756,10 +763,12 @@ class FileRules:
     def _add_input_or_output(self, file: FileInput) -> bool:
         """Add an existing file that Python was not seen to read, as an output if the run wrote it.
 
-        Return True if it was added as an input, and False if it is an output or was skipped.
+        Returns:
+            Whether the file is a new input. If so, the caller may have to add related files.
         """
         path = self._path_of(file.name)
-        if path in self.files or path in self.changes.read or not os_path.isfile(path):
+        is_already_handled = path in self.files or path in self.changes.read
+        if is_already_handled or not os_path.isfile(path):
             return False
         if not self._may_be_input(path) or self.changes.is_log(path):
             return False

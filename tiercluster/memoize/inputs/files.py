@@ -158,6 +158,8 @@ def status_of(path: str) -> os.stat_result | None:
 def read_states(paths: Iterable[str]) -> dict[str, bytes]:
     """Return the hash of the file at each path, or else `DIRECTORY` or `ABSENT`.
 
+    `DIRECTORY` stands for anything that exists but is not a regular file.
+
     Raises:
         UncheckableInput: A file cannot be hashed.
     """
@@ -315,8 +317,8 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # This is not a link, so only its directory needs resolving. The final slash makes the
-            # lookup use `realpath` above, and its result is remembered for the file's neighbours.
+            # This is not a link, so only its directory needs resolving, and that is remembered for
+            # the other files in it. With a final slash, the directory takes the branch above.
             real_directory = self[os_path.join(directory, "")]
             real_path = os_path.join(real_directory, name)
 

@@ -106,7 +106,7 @@ def _read_entries(directory: str) -> _Entries:
                 files_by_type.setdefault(file_type_of(entry.name), []).append(entry.name)
 
     return _Entries(
-        size=len(entries) + 1,
+        size=len(entries) + 1,  # The directory itself counts, too.
         subdirectories=subdirectories,
         files_by_type=files_by_type,
         lowercase_names=frozenset(entry.name.lower() for entry in entries),
@@ -118,16 +118,16 @@ _directory_cache = _DirectoryCache()
 
 def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[str]:
     """Drop the names that are certainly not in a directory, which is quicker than trying each."""
-    if len(names) <= MAX_TRIED:
+    if len(names) <= MAX_TRIED:  # So few are quicker to try than to look up in a listing.
         return names
     directory = directory or os.curdir
     status = files.status_of(directory)
     if status is None:
         return names
 
+    # An empty listing may come from an unreadable directory, and a huge one has been cut short.
     existing = _directory_cache.get_entries(directory, status).lowercase_names
-    is_listing_complete = 0 < len(existing) < files.MAX_FILES
-    if not is_listing_complete:  # An unreadable directory appears empty.
+    if not existing or len(existing) >= files.MAX_FILES:
         return names
 
     # The listing cannot rule out a name in a subdirectory. Nor can it rule out one that is not
@@ -182,7 +182,9 @@ class Folder:
     def names(self, file_type: str, without: Collection[FileShape] = ()) -> list[str]:
         """Return the sorted relative paths of the files of one type, such as ``*.csv``.
 
-        Files that have one of the shapes in ``without`` are skipped.
+        Args:
+            file_type: A glob for the suffix.
+            without: The files to skip, each given by a depth below the folder and a glob.
         """
         relative_paths = []
         for directory, entries in self._directories.items():

@@ -40,21 +40,16 @@ class SecretFilter:
 
         That happens when code accepts either a key or the path of a key file, and tries the path.
         """
-        missing_part = _missing_part_of(path)
+        missing_part = _missing_part_of(path)  # what follows the last existing directory
         is_plain_file_name = has_common_suffix(missing_part) and "/" not in missing_part
         if is_plain_file_name and self._strings.is_named_in_code(missing_part):
-            return False
+            return False  # It is a name such as "config.yaml" that is written in the code.
 
         looks_like_credential = path.startswith(self._credential_lookalikes)
         if looks_like_credential or _URL_OR_DOCUMENT().search(missing_part):
             return True
 
-        # A short secret may be part of a name by chance, so it has to match in full.
-        for secret in self._known_secrets:
-            is_long = len(secret) >= MIN_SECRET_CHARS
-            if secret == missing_part or (is_long and secret in missing_part):
-                return True
-        return False
+        return any(_contains_secret(missing_part, secret) for secret in self._known_secrets)
 
     @cached_property
     def _credential_lookalikes(self) -> tuple[str, ...]:
@@ -80,6 +75,13 @@ class SecretFilter:
                 # This is the form in which the secret would appear as a part of a path.
                 secrets.add(os_path.normpath(text).lstrip("/"))
         return secrets
+
+
+def _contains_secret(text: str, secret: str) -> bool:
+    # A short secret may be part of a name by chance, so it has to match in full.
+    if len(secret) < MIN_SECRET_CHARS:
+        return secret == text
+    return secret in text
 
 
 def is_clearly_path(text: str) -> bool:

@@ -39,7 +39,9 @@ _NATIVE_READERS = frozenset(
         "faiss",
     )
 )
-_LIST_A_MARKER = "List the folder in untracked=, and a file that changes with it in depends_on="
+_LARGE_FOLDER_REMEDY = (
+    "List the folder in untracked=, and a file that changes with it in depends_on="
+)
 
 
 class InputStates(NamedTuple):
@@ -107,9 +109,10 @@ class Recording:
             raise SerializationError(f"its files cannot be checked ({error})") from error
 
     def states(self) -> InputStates:
-        """Return the state of each input file and variable, once `collect_inputs` has run.
+        """Return a hash of each input file and environment variable, after `collect_inputs`.
 
-        The inputs that Python was seen to read are kept apart from those that we only guess at.
+        The inputs that Python was seen to read are kept apart from those that we only guess at,
+        because the code mentions their names.
         """
         seen: dict[InputId, bytes] = {}
         guessed: dict[InputId, bytes] = {}
@@ -119,7 +122,8 @@ class Recording:
                 continue
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-            if file.kind is Kind.FILE and path in self._watch.read:
+            was_opened_by_python = file.kind is Kind.FILE and path in self._watch.read
+            if was_opened_by_python:
                 seen[file_id] = state
             else:
                 guessed[file_id] = state
@@ -139,11 +143,13 @@ class Recording:
         Those that the run set itself are omitted.
         """
         values = {name: read.value for name, read in list(self._watch.variables.items())}
-        values |= self._variables
+        values |= self._variables  # These include variables that the code only mentions.
+
+        set_by_run = self._watch.original_values
         return {
             name: value
             for name, value in values.items()
-            if value and name not in self._watch.original_values and is_secret(name, value)
+            if value and name not in set_by_run and is_secret(name, value)
         }
 
     # --- files ----------------------------------------------------------------------------------
@@ -230,7 +236,8 @@ class Recording:
         """
         state_if_missing = digest_of([]) if kind is Kind.LISTING else ABSENT
 
-        # The other copy may have the path in one of several places. Some of them may be empty.
+        # The colleague's run might look for the path in several places, so each becomes an input.
+        # In a place where the path is not required, it may also be missing.
         inputs = []
         for location in self._relocator.locations_of(name):
             valid_states = states if location.is_required else [*states, state_if_missing]
@@ -252,23 +259,33 @@ class Recording:
         name. Without this, an edit of one file would recompute the whole batch.
         """
         all_paths = sorted(self._files)
-        if not items:
+        if not items:  # This is a single call, and not a batch.
             return [all_paths]
 
-        paths_named_by_item = self._find_paths_named_by_items(items)
-        if paths_named_by_item is None:
+        own_paths_by_item = self._find_paths_named_by_items(items)
+        if own_paths_by_item is None:
             return [all_paths] * len(items)
 
-        # All items depend on the files that no item names. The exception is a file that was found
-        # by the same glob (its group) as an item's file: it belongs to an item outside this batch.
-        item_paths = {path for paths in paths_named_by_item for path in paths}
-        item_groups = {self._files[path].group for path in item_paths} - {None}
-        shared_paths = {
+        item_paths = {path for own_paths in own_paths_by_item for path in own_paths}
+        shared_paths = self._paths_shared_by_all_items(item_paths)
+        return [sorted(shared_paths | own_paths) for own_paths in own_paths_by_item]
+
+    def _paths_shared_by_all_items(self, item_paths: Collection[str]) -> set[str]:
+        """Return the input files that belong to no particular item of a batch, such as a model.
+
+        If an item names ``scans/7.png``, then ``scans/8.png`` is not shared even if no item names
+        it. It was found by the same glob, so it belongs to an item outside this batch.
+
+        Args:
+            item_paths: The files that the items name.
+        """
+        item_globs = {self._files[path].group for path in item_paths}
+        item_globs.discard(None)  # for files that were not found by a glob
+        return {
             path
             for path, file in self._files.items()
-            if path not in item_paths and file.group not in item_groups
+            if path not in item_paths and file.group not in item_globs
         }
-        return [sorted(shared_paths | paths) for paths in paths_named_by_item]
 
     def _find_paths_named_by_items(self, items: Sequence[Any]) -> list[set[str]] | None:
         """Return the input files that each item refers to, or None if some item refers to none.
@@ -334,10 +351,10 @@ class Recording:
         """Yield the symbolic links among a path and its parents, except those above the project."""
         for candidate in path_and_parents(os_path.normpath(name)):
             absolute_name = self._watch.absolute(candidate)
-            # If a path equals its real path, neither it nor any of its parents is a link.
-            has_more_links = self._path_of(absolute_name) != absolute_name
-            if not has_more_links or not is_specific_path(absolute_name):
-                return
+            if self._path_of(absolute_name) == absolute_name:
+                return  # It equals its real path, so neither it nor any of its parents is a link.
+            if not is_specific_path(absolute_name):
+                return  # This is a general directory, such as the user's home.
 
             is_above_project = self._checker.project.startswith(f"{absolute_name}/")
             if os_path.islink(absolute_name) and not is_above_project:
@@ -363,13 +380,14 @@ class Recording:
     def _settings_input(self) -> Input:
         """Return one input for the variables that the code may take from a copy of `os.environ`.
 
-        It accepts their values both from after the run and from before the run changed any.
+        The run may have set some of them itself. So the result is valid both with their values from
+        after the run, and with those from before.
         """
         current = self._checker.read_settings()
         original = {}
         for name, value in current.items():
             original_value = self._watch.original_values.get(name, value)
-            if original_value is not None:
+            if original_value is not None:  # None means that the run created the variable.
                 original[name] = original_value
 
         states = [environment.settings_digest(current), environment.settings_digest(original)]
@@ -380,18 +398,15 @@ class Recording:
         """The values of the environment variables that the result depends on.
 
         Libraries read dozens of variables that differ in each shell. So their reads matter only if
-        the variable selects a service, or if the call mentions it.
+        the variable selects a service, such as an API's URL, or if the user's code mentions it.
         """
         reads = dict(self._watch.variables)
-        values = {}
-        for name, read in reads.items():
-            is_relevant = read.caller is Caller.USER or environment.selects_service(name)
-            if is_relevant and name not in environment.READ_BY_TEMPFILE:
-                values[name] = read.value
+        values = {name: read.value for name, read in reads.items() if _always_matters(name, read)}
 
-        # Searching the call's strings takes time, so skip it if it cannot add anything.
-        has_skipped_reads = len(values) < len(reads)
-        if self._code_uses_environment() or has_skipped_reads:
+        # Searching the code for names takes time. It can only find something if a read was left
+        # out above, or if the code accesses the environment itself.
+        has_omitted_reads = len(values) < len(reads)
+        if self._code_uses_environment() or has_omitted_reads:
             values |= self._find_mentioned_variables(reads)
 
         is_excluded = self._watch.exclusions.excludes_variable
@@ -419,15 +434,18 @@ class Recording:
     # --- warnings -------------------------------------------------------------------------------
 
     def _find_caveats(self) -> Iterator[Caveat]:
-        """Yield a warning for each group of files whose changes would go unnoticed."""
+        """Yield a warning for each group of files whose changes would go unnoticed.
+
+        Each text continues a sentence about the cached function, with ``{}`` in place of the path.
+        """
         limit = f"more than {files.MAX_FILES:,} files"
         for folder in sorted(self._rules.too_large):
             what = f"will not notice all changes in {{}}, which has {limit}"
-            yield Caveat(what, folder, _LIST_A_MARKER)
+            yield Caveat(what, folder, remedy=_LARGE_FOLDER_REMEDY)
 
         if self._watch.is_incomplete and not self._rules.too_large:
             what = f"uses {limit}, and will not notice changes of the rest"
-            yield Caveat(what, remedy=_LIST_A_MARKER)
+            yield Caveat(what, remedy=_LARGE_FOLDER_REMEDY)
 
         overlooked_file = self._find_file_named_in_settings()
         if overlooked_file is not None:
@@ -454,6 +472,12 @@ class Recording:
             if os_path.exists(name) and is_specific_path(name) and self._rules.is_overlooked(name):
                 return word
         return None
+
+
+def _always_matters(name: str, read: VariableRead) -> bool:
+    """Return whether a variable that was read is an input even if the code never mentions it."""
+    is_relevant = read.caller is Caller.USER or environment.selects_service(name)
+    return is_relevant and name not in environment.READ_BY_TEMPFILE
 
 
 def _paths_mentioned_in(path: str) -> list[str]:

@@ -50,31 +50,38 @@ class Relocator:
 
         # A path that the code spells out is the same for everyone. Any other was built at run time,
         # probably from the project's directory or the user's home.
-        relative_to_root = self._relative_to_root(name)
+        rooted = self._relative_to_root(name)
         is_hard_coded = name.startswith(self._hard_coded_prefixes)
         if is_hard_coded:
             yield Location(Root.NONE, name)
         else:
-            yield from self._locations_of_built_path(name, relative_to_root)
+            yield from self._locations_of_built_path(name, rooted)
 
         # A path outside the project may also be built from it, as in ``PROJECT / "../data"``.
-        if self._project and relative_to_root.root is not Root.PROJECT:
-            beside_project = self._location_beside_project(
-                name, relative_to_root, is_hard_coded=is_hard_coded
-            )
-            if beside_project is not None:
-                yield beside_project
+        is_outside_project = bool(self._project) and rooted.root is not Root.PROJECT
+        if is_outside_project and self._may_start_from_project(is_hard_coded=is_hard_coded):
+            yield self._location_beside_project(name, rooted, is_hard_coded=is_hard_coded)
+
+    def _may_start_from_project(self, *, is_hard_coded: bool) -> bool:
+        """Return whether the code has the means to build a path from the project's directory."""
+        if "__file__" in self._strings.identifiers:
+            return True
+        return not is_hard_coded and self._knows_project_path
 
     def _locations_of_built_path(self, path: str, rooted: Location) -> list[Location]:
-        """Return the locations of an absolute path that the code does not spell out.
+        """Return where a colleague might look for an absolute path that was built at run time.
 
         Libraries make paths absolute, so this one may have been relative to the working directory.
         It is then checked in both places, and need not exist in the less likely one.
+
+        Args:
+            path: The absolute path.
+            rooted: The same path relative to the project or the user's home, if it is inside.
         """
+        # ``data/a.csv`` may have been relative if a string in the call begins with ``data``.
         relative_path = os_path.relpath(path, self._watch.directory or "/")
         first_segment = relative_path.partition("/")[0]
-        may_have_been_relative = first_segment in self._first_segments  # of the call's strings
-        if not may_have_been_relative:
+        if first_segment not in self._first_segments:
             return [rooted]
 
         if rooted.root is Root.PROJECT:
@@ -83,30 +90,24 @@ class Relocator:
 
     def _location_beside_project(
         self, path: str, rooted: Location, *, is_hard_coded: bool
-    ) -> Location | None:
-        """Locate a path outside the project relative to the project, if it may be built that way.
+    ) -> Location:
+        """Express a path outside the project relative to the project, as in ``../data.csv``.
 
-        1. /a/project/train.py reads ``Path(__file__).parents[1] / "data.csv"``, so /a/data.csv.
-        2. The same script in /b/project has the same key, but would read /b/data.csv.
-        3. If only /a/data.csv were checked, the second script would get the result for that file.
+        Suppose /a/project/train.py reads ``Path(__file__).parents[1] / "data.csv"``. The same
+        script in /b/project has the same cache key, but must check /b/data.csv, not /a/data.csv.
         """
-        uses_module_path = "__file__" in self._strings.identifiers
-        may_start_from_project = uses_module_path or (
-            not is_hard_coded and self._knows_project_path
-        )
-        if not may_start_from_project:
-            return None
-
-        # In ``../../shared/data.csv``, the first segment down is ``shared``.
         relative_path = os_path.relpath(path, self._project)
-        segments_down = [segment for segment in relative_path.split("/") if segment != pardir]
-        first_segment_down = segments_down[0] if segments_down else ""
 
-        # If the code contains that segment, and nothing else explains the path, it was built this
-        # way. A colleague who has no file there must then get a miss.
+        # For ``../../shared/data.csv``, see whether the code contains the name "shared".
+        segments = [segment for segment in relative_path.split("/") if segment != pardir]
+        first_segment = segments[0] if segments else ""
+        is_spelled_in_code = first_segment in self._all_segments
+
+        # If it does, and nothing else explains the path, the path was built from the project's.
+        # A colleague who has no file there must then get a miss.
         is_built_from_home = rooted.root is Root.HOME and self._strings.uses_home_directory
         has_other_origin = is_hard_coded or is_built_from_home
-        is_required = not has_other_origin and first_segment_down in self._all_segments
+        is_required = is_spelled_in_code and not has_other_origin
         return Location(Root.PROJECT, relative_path, is_required)
 
     def _relative_to_root(self, path: str) -> Location:

@@ -71,25 +71,23 @@ def strings_in(value: Any) -> list[str]:
 def held_strings(name: str, value: Any) -> set[HeldString]:
     """Return the strings in the variable ``name``, each with the name that directly holds it.
 
-    For ``args = Namespace(out="a", inputs=["b"])``, "a" is held by ``out``, and "b" by no name.
+    For ``args = Namespace(out="a", inputs=["b"])``, the holder of "a" is ``out``. "b" is an item of
+    a list, so its holder is None.
     """
-    named_values = {name: value}
+    values_by_holder = {name: value}
     has_instance_dict = type(value).__dictoffset__ != 0
     if has_instance_dict and _is_record_class(type(value)):
-        named_values.update(islice(attributes(value).items(), MAX_SEARCHED))
+        values_by_holder.update(islice(attributes(value).items(), MAX_SEARCHED))
 
-    named_strings = set()
-    for holder, item in named_values.items():
+    direct_strings = set()
+    for holder, item in values_by_holder.items():
         text = text_of(item)
         if text:
-            named_strings.add(HeldString(holder or None, text))
+            direct_strings.add(HeldString(holder or None, text))
 
-    # All other strings are nested more deeply, as in a list.
-    named_texts = {string.text for string in named_strings}
-    nested_strings = {
-        HeldString(None, text) for text in strings_in(value) if text not in named_texts
-    }
-    return named_strings | nested_strings
+    direct_texts = {string.text for string in direct_strings}
+    nested_texts = [text for text in strings_in(value) if text not in direct_texts]
+    return direct_strings | {HeldString(holder=None, text=text) for text in nested_texts}
 
 
 def _walk_breadth_first(

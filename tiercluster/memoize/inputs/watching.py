@@ -190,9 +190,11 @@ class Watch:
 
         earlier_read = self.read.get(path)
         if earlier_read is not None:
+            # A read by the user's code takes precedence over one by a library.
             self.read[path] = earlier_read._replace(caller=max(caller, earlier_read.caller))
         elif self._check_capacity(len(self.read)):
-            # A file that was only appended to still has its earlier contents, which now matter.
+            # If the run has appended to the file, it now reads the old contents as well. That
+            # turns the file from an output into an input.
             self.written.pop(path, None)
             self.read[path] = FileRead(
                 name=self._normalize(name),
@@ -211,7 +213,7 @@ class Watch:
             return
 
         if path not in self.written and self._check_capacity(len(self.written)):
-            # An earlier attempt to read the file found nothing, so the file is purely an output.
+            # If the run has tried to read the file, it did not exist yet. So it is only an output.
             self.read.pop(path, None)
             self.written[path] = FileWrite(self._normalize(name), caller)
             if is_append:
@@ -344,6 +346,7 @@ def innermost_watch() -> Watch | None:
     if not RUNNING:
         return None
 
+    # A thread or greenlet may work for a cached function without having inherited its context.
     watches = active_watches()
     return watches[0] if watches else None
 
@@ -433,13 +436,14 @@ def _watches_of_thread() -> Sequence[Watch | None]:
 def _watches_of_spawning_greenlet() -> Sequence[Watch]:
     """Return the watches of the nearest ancestor of this greenlet that has any.
 
-    A greenlet does not inherit the context of the greenlet that spawned it.
+    The watches are kept in a context variable, which a new greenlet does not inherit.
     """
     greenlet_module = sys.modules.get("greenlet")
     if not greenlet_module:
         return ()
 
-    # AttributeError: there are no more ancestors. ValueError: one is running in another thread.
+    # Reading ``gr_context`` raises AttributeError once there are no more ancestors, and ValueError
+    # for a greenlet that is running in another thread. Either ends the search.
     with suppress(AttributeError, ValueError):
         greenlet = greenlet_module.getcurrent()
         for _ in range(MAX_SPAWNERS):
