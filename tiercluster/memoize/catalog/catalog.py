@@ -283,10 +283,10 @@ class Catalog:
         return _write_tombstones([self.keys.record(key) for key in result_keys])
 
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
-        """Delete the records of all the function's results, and what was learned from its runs.
+        """Delete the metadata about all the function's results, and about its earlier runs.
 
-        Up to `MAX_TOMBSTONES` records are replaced with tombstones, so that a later miss can be
-        explained as an invalidation. That is skipped if they cannot be listed within the timeout.
+        Up to `MAX_TOMBSTONES` results get a tombstone in place of their record, so that a later
+        miss can be explained as an invalidation. That is skipped if listing them takes too long.
         """
         records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []
@@ -319,10 +319,10 @@ class Catalog:
         return count
 
     def _clear_custom_keys(self, on_keys: OnKeys) -> Procedure[int]:
-        """Delete the function's results that have custom keys, and return their number.
+        """Delete the function's results that were stored with ``key=``, and return their number.
 
-        The function's code is not available here, so only the records of its results show which
-        custom keys it has used.
+        The function's code is not available here. So this reads the *records*, the metadata that is
+        stored about each result, to find out which custom keys the function has used.
         """
         deleted_count = 0
         default_key_versions = set[str]()
@@ -762,7 +762,8 @@ def find_invalidated(api: Api, headers: Iterable[bytes]) -> Procedure[set[bytes]
     """
     invalid_headers = set()
     headers_by_tokens = defaultdict[Tokens, list[bytes]](list)
-    for header in set(headers) - {b""}:
+    nonempty_headers = set(headers) - {b""}  # A value without a header has no tags.
+    for header in nonempty_headers:
         try:
             stored_tokens = unseal(header).metadata.tokens
         except SerializationError:

@@ -168,8 +168,11 @@ class DependsOn:
         """Yield the files and directories, with globs expanded. An unmatched glob is kept."""
         for path in self._paths:
             # An existing path is taken literally, even if it has characters such as ``[``.
-            matches = [] if os_path.exists(path) else glob.glob(path, recursive=True)
-            yield from sorted(slashed(match) for match in matches or [path])
+            if os_path.exists(path):
+                yield slashed(path)
+            else:
+                matches = glob.glob(path, recursive=True) or [path]
+                yield from sorted(slashed(match) for match in matches)
 
     def validators(self) -> Iterator[tuple[Symbol, str]]:
         """Yield the symbol of each URL with its ETag or Last-Modified header. This blocks.

@@ -26,7 +26,14 @@ from . import environment, files, watching
 from .callers import find_caller, find_caller_for_file, has_user_called, is_inside_standard_function
 from .earlier_runs import SERVICE_VARIABLES
 from .files import Listing
-from .watching import Caller, active_watches, innermost_watch, watches_of_file, watches_of_variable
+from .watching import (
+    Caller,
+    VariableRead,
+    active_watches,
+    innermost_watch,
+    watches_of_file,
+    watches_of_variable,
+)
 
 _THREAD_POOL_MODULE = "concurrent.futures.thread"
 _SINGLE_VARIABLE_METHODS = ("get", "__contains__")  # of `os.environ`; copying it calls neither
@@ -407,24 +414,33 @@ def _record_variable(
     # ``dict(os.environ)`` reads all of them.
     may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
 
-    recorded_callers = []
-    is_recorded_by_all = True
+    recorded_reads = []
     for watch in watches_of_variable(name):
         if may_be_copying:
             watch.record_environment_item(name, value, caller)
         else:
             watch.record_variable(name, value, caller)
+        recorded_reads.append(watch.variables.get(name))
 
-        if name in watch.variables:
-            recorded_callers.append(watch.variables[name].caller)
-        else:
-            is_recorded_by_all = False
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
 
-    if not is_recorded_by_all:
+    skippable_caller = _caller_recorded_by_all(recorded_reads)
+    if skippable_caller is None:
         return None
+
     if caller is Caller.LIBRARY and environment.selects_service(name):
         # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
-    return Caller.LIBRARY if Caller.LIBRARY in recorded_callers else Caller.USER
+    return skippable_caller
+
+
+def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:
+    """Return None if a read is missing, `Caller.USER` if all are the user's, and else `LIBRARY`."""
+    common_caller = Caller.USER
+    for read in reads:
+        if read is None:
+            return None
+        if read.caller is Caller.LIBRARY:
+            common_caller = Caller.LIBRARY
+    return common_caller

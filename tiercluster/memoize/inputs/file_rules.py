@@ -444,10 +444,7 @@ class FileRules:
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
         """Add everything that matches a glob which a library expands, and the list of matches."""
-        for listing in listings:
-            if not self._check_expandable(listing):
-                continue
-
+        for listing in self._select_expandable(listings):
             names = listing.names()
             # A library fails on a glob without matches. So unless the code catches such errors, a
             # glob without matches was not used, and its list of matches is not an input.
@@ -468,7 +465,7 @@ class FileRules:
         Args:
             listings: The f-string as a glob (``*.csv``), in each directory that it may refer to.
         """
-        globs = [listing for listing in listings if self._check_expandable(listing)]
+        globs = self._select_expandable(listings)
         used_matches_by_glob = {glob: self._choices.chosen_matches(glob) for glob in globs}
         has_used_matches = any(used_matches_by_glob.values())
 
@@ -573,10 +570,10 @@ class FileRules:
             if are_all_outputs:
                 self._add_all_but_outputs(folder, Listing(name, file_type), outputs=picked)
 
-        self._add_all_files_except(name, folder, skipped_types=picked_by_type.keys())
+        self._add_folder_contents(name, folder, skipped_types=picked_by_type.keys())
         self._add_removed_files(path, chosen_types=picked_by_type.keys())
 
-    def _add_all_files_except(
+    def _add_folder_contents(
         self, name: str, folder: Folder, skipped_types: Collection[str]
     ) -> None:
         """Make the result depend on a folder's files, and on whether new ones appear.
@@ -586,8 +583,9 @@ class FileRules:
             folder: Its contents.
             skipped_types: File types such as ``*.jpg``, of which the run used only certain files.
         """
-        # Source code counts as data only if the folder was passed to the function or to a program.
         is_argument = self._strings.is_argument(name) or name in self._watch.command_words
+
+        # Source code counts as data only if the folder was passed to the function or to a program.
         file_types = folder.file_types().difference(skipped_types)
         if not is_argument:
             file_types -= SOURCE_TYPES
@@ -674,14 +672,19 @@ class FileRules:
             if os_path.isdir(name):
                 self._add_folder(name)
 
-    def _check_expandable(self, listing: Listing) -> bool:
-        """Return whether a glob may be expanded. Record its directory if that is too large."""
-        if not self._may_be_input(self._path_of(listing.directory)):
-            return False
-        if "**" in listing.pattern and not files.is_searchable(listing.directory):
-            self.too_large.add(listing.directory)
-            return False
-        return True
+    def _select_expandable(self, listings: Iterable[Listing]) -> list[Listing]:
+        """Return the globs that may be expanded, and note the folders that are too large for it."""
+        expandable = []
+        for listing in listings:
+            if not self._may_be_input(self._path_of(listing.directory)):
+                continue
+
+            is_recursive = "**" in listing.pattern
+            if is_recursive and not files.is_searchable(listing.directory):
+                self.too_large.add(listing.directory)
+            else:
+                expandable.append(listing)
+        return expandable
 
     # --- rule 3: what the run lists -------------------------------------------------------------
 

@@ -97,10 +97,11 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                     visited_inodes.add(inode)
                     pending += _list_data_entries(current)
         except (FileNotFoundError, NotADirectoryError, ValueError):
-            continue
-        except OSError as error:
+            continue  # Nothing is there, or the path is invalid.
+        except OSError as error:  # Being unreadable is a state, too, which may change later.
             other_states[current] = b"error %d" % (error.errno or 0)
         else:
+            # A pipe inside a directory is ignored, but one that was asked for is an error.
             if current == path and _is_stream(status):
                 raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
 

@@ -230,7 +230,7 @@ class CallStrings:
             if "*" in text and "{}" not in text:
                 yield text, self._listings_for(text)
 
-        # These may come from untrusted arguments, so they are checked before they are expanded.
+        # Unlike the globs in the code, these may come from untrusted arguments, so check them.
         for text in sorted({*self._complete_names, *command_words}):
             if glob.has_magic(text) and may_name_file(text):
                 listings = self._listings_for(text)
@@ -368,7 +368,8 @@ class CallStrings:
         if self._outer_directories:
             directories |= dict.fromkeys(self._find_outer_subdirectories(directories))
 
-        # Descend level by level, to follow a chain such as ``ROOT / "data" / "raw"``.
+        # Try each string as a subdirectory of each directory found so far. Repeating this follows a
+        # chain such as ``ROOT / "data" / "raw"``.
         names = {*self.all_strings, *self._code_names}
         current_level = list(directories)
         for _ in range(MAX_LEVELS):
@@ -399,7 +400,10 @@ class CallStrings:
         return found
 
     def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
-        """Return the existing directories among the first combinations of a parent and a name."""
+        """Return the existing directories that result from joining a parent and a name.
+
+        Only the first `MAX_SEARCHED` combinations are tried, with the likeliest names first.
+        """
         candidates = (
             os_path.join(parent, expand_home(name))
             for parent in parents
@@ -413,13 +417,17 @@ class CallStrings:
         return list(dict.fromkeys(existing))
 
     def _rank_directory_names(self, texts: Iterable[str]) -> list[str]:
-        """Return the strings that may name directories, with the most likely ones first."""
+        """Return the strings that may name directories, with the most likely ones first.
 
-        def rank(text: str) -> tuple[bool, bool, str]:
-            # Arguments come first, then the cached function's own strings, then those of helpers.
-            return text not in self._top_level_arguments, text not in self.function_strings, text
+        Arguments come first, then the cached function's own strings, then those of its helpers.
+        """
 
-        return sorted(filter(_may_be_directory, texts), key=rank)
+        def sort_key(text: str) -> tuple[bool, bool, str]:
+            is_argument = text in self._top_level_arguments
+            is_in_function = text in self.function_strings
+            return not is_argument, not is_in_function, text  # False sorts before True.
+
+        return sorted(filter(_may_be_directory, texts), key=sort_key)
 
     @cached_property
     def _top_level_arguments(self) -> set[str]:

@@ -36,7 +36,9 @@ from .watching import RUNNING, Watch
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
     """Have the user's function called while ``watch`` records its inputs, and return its result.
 
-    If one of our hooks hit an internal error meanwhile, that error is raised afterwards.
+    The call is described by ``step``. It is yielded to the code that drives this generator, which
+    makes the call and sends back the result. If one of our hooks hit an internal error meanwhile,
+    that error is raised afterwards.
     """
     try:
         try:
@@ -100,7 +102,8 @@ def _end_inherited_runs() -> None:
 @cache
 def _add_audit_hook() -> None:
     """Install the audit hook, once per process."""
-    # The hook also runs while Python shuts down, when our globals may already be None.
+    # The hook also runs while Python shuts down, when our globals may already be None. So it gets
+    # what it needs from these local variables.
     running_watches = RUNNING
     handlers = events.HANDLERS
     is_finalizing = sys.is_finalizing
