@@ -230,12 +230,16 @@ class FileDownload(Download):
         self._current_part_number = 0
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """Return the whole value in one buffer, memory-mapping its file if possible."""
+        """Return the whole value in one buffer.
+
+        A writable buffer, as arrays need, is memory-mapped if the value is one uncompressed file.
+        Otherwise the value is copied from its files.
+        """
         size_bytes = self.manifest.size_bytes
         reader = yield from self._get_reader(0)
 
         # Copying a small file is as fast, and Linux allows a process only 65,530 mappings.
-        is_worth_mapping = is_writable and size_bytes > bytes_of(1)
+        is_worth_mapping = is_writable and size_bytes > bytes_of(piece_count=1)
         is_single_file = size_bytes <= self.manifest.part_bytes
         if is_worth_mapping and is_single_file and not reader.is_compressed:
             map_file = partial(reader.part_file.map, is_writable)
@@ -258,8 +262,11 @@ class FileDownload(Download):
             self._current_part_number = part_number
             reader = yield from self._get_reader(part_number)
 
-            read_piece = partial(_read_piece, reader, part_offset, into, buffer_offset)
-            yield from self._run_file_read(FileWork(read_piece))
+            piece = into[buffer_offset : buffer_offset + bytes_of(1)]
+            yield from self._run_file_read(FileWork(partial(reader.read_piece, part_offset, piece)))
+            # Our caller still refers to that step. While a view exists, `fill_new_buffer` would
+            # have to copy the whole value.
+            piece.release()
 
     def _get_reader(self, part_number: int) -> Procedure[PartReader]:
         """Return the reader of one part, opening its file if it is not open yet."""
@@ -280,7 +287,11 @@ class FileDownload(Download):
             raise PartGone(GONE_MESSAGE) from None
 
     def _run_file_read(self, read: FileWork) -> Procedure[Buffer]:
-        """Run a read of the value's files. If it fails, raise `PartGone`, which means a miss."""
+        """Run a read of the value's files, and delete them if they turn out to be damaged.
+
+        Raises:
+            PartGone: The files are damaged or unreadable. Callers treat that as a miss.
+        """
         try:
             content: Buffer = yield read
         except DamagedFile:
@@ -295,8 +306,3 @@ class FileDownload(Download):
             entries.warn_of_unreadable_value(f"its file cannot be read: {error.strerror}")
             raise PartGone(GONE_MESSAGE) from None
         return content
-
-
-def _read_piece(reader: PartReader, part_offset: int, into: memoryview, buffer_offset: int) -> None:
-    """Read one piece of a part into its place in a larger buffer."""
-    reader.read_piece(part_offset, into[buffer_offset : buffer_offset + bytes_of(1)])

@@ -51,6 +51,7 @@ from tiercluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
 from .allowed import checked_keys, checked_text, require_type
+from .headroom import MIN_CHECKED_BYTES, ShortOfMemory, require_memory
 from .keys import Key, encode_key
 from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .long_cbor import MAX_WHOLE_BYTES, ConsumingReader
@@ -467,6 +468,14 @@ def _check_custom_serializer(serializer: object) -> None:
             raise TypeError("a serializer must be a name or an object with dumps and loads")
 
 
+def _require_memory_to_decode(size_bytes: int) -> None:
+    """Raise `SerializationError` if decoding a large value would get this process killed."""
+    try:
+        require_memory(size_bytes)
+    except ShortOfMemory as error:
+        raise SerializationError(f"the stored value cannot be loaded: {error}") from error
+
+
 def _describe_encoding(flags: int) -> str:
     """Return the name by which users know the serializer that wrote a value with these flags."""
     if flags == RAW:
@@ -622,9 +631,12 @@ class ValueCodec:
             SerializationError: The bytes do not match the flags, or need a serializer that this
                 client does not have.
         """
-        # Only CBOR and values with arrays can be decoded from any buffer. The rest need bytes.
-        if type(data) is not bytes and flags not in IN_SECTIONS and flags != Encoding.CBOR:
-            data = bytes(data)
+        # Arrays stay in the buffer that they came in. Any other value is copied out of it.
+        if type(data) is not bytes and flags not in IN_SECTIONS:
+            if len(data) >= MIN_CHECKED_BYTES:
+                _require_memory_to_decode(len(data))
+            if flags != Encoding.CBOR:  # only CBOR can be decoded from any buffer
+                data = bytes(data)
 
         if flags == RAW and RAW in self._readers:
             return data
@@ -831,7 +843,11 @@ def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
 
 
 def envelope_head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
-    """Return the part of an envelope that precedes a value of ``size_bytes``."""
+    """Return the metadata that precedes a value of ``size_bytes`` in its cache entry.
+
+    That is a fixed header and the value's tags. The trace, which lists the inputs that a cached
+    function has read, is not included: it goes after the value.
+    """
     tag_count = len(metadata.tokens)
     tags = b"".join([_TAG_AND_TOKEN.pack(tag_id, token) for tag_id, token in metadata.tokens])
     if not metadata.trace:
@@ -878,20 +894,25 @@ def is_manifest(data: bytes, flags: int) -> bool:
 def head_of(data: bytes, flags: int) -> bytes:
     """Return the leading bytes of an entry, which are enough to check whether it is still valid.
 
-    This *head* consists of the entry's tags and computing time. For a large value, it also includes
-    the manifest, which describes the value's files. Given a head, this returns it unchanged.
+    An entry with metadata (an envelope) has this layout, where the trace lists the inputs that a
+    cached function has read, and both parts in brackets are present only if there is a trace:
+
+        fixed header | tags | [size of the value] | value | [trace]
+
+    The *head* is all that precedes the value. For a large value, the entry holds only a manifest of
+    its files, and the head includes that too. Given a head, this returns it unchanged.
     """
     if flags & ENCODING != ENVELOPE:
         return b""  # The entry has no metadata.
     if len(data) < _FIXED_HEADER.size:
         return data  # The envelope is malformed, which `unseal` will report.
 
+    # One byte holds both the number of tags and a flag for the trace.
     count_byte = data[_TAG_COUNT_OFFSET]
     has_trace = count_byte & _HAS_TRACE
     tag_count = min(count_byte & ~_HAS_TRACE, MAX_TAGS)
     tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
 
-    # If there is a trace, the size of the value comes between the tags and the value.
     value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
     if not is_manifest(data, flags):
         return data[:value_start]
@@ -930,6 +951,11 @@ def is_claim(data: bytes, flags: int) -> bool:
 
 def unseal(sealed: bytes) -> Envelope:
     """Split an envelope into its metadata and the encoded value inside.
+
+    An envelope has this layout, where the trace lists the inputs that a cached function has read,
+    and both parts in brackets are present only if there is a trace:
+
+        fixed header | tags | [size of the value] | value | [trace]
 
     Raises:
         SerializationError: The envelope is truncated or otherwise invalid.
