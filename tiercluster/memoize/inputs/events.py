@@ -26,7 +26,14 @@ from . import environment, files, watching
 from .callers import find_caller, find_caller_for_file, has_user_called, is_inside_standard_function
 from .earlier_runs import SERVICE_VARIABLES
 from .files import Listing
-from .watching import Caller, active_watches, innermost_watch, watches_of_file, watches_of_variable
+from .watching import (
+    Caller,
+    VariableRead,
+    active_watches,
+    innermost_watch,
+    watches_of_file,
+    watches_of_variable,
+)
 
 _THREAD_POOL_MODULE = "concurrent.futures.thread"
 _SINGLE_VARIABLE_METHODS = ("get", "__contains__")  # of `os.environ`; copying it calls neither
@@ -89,10 +96,11 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     """Record an opened file as read, written or both, depending on the flags of `os.open`."""
     name = os.fsdecode(path)
 
-    # Reads by the import system are ignored. But `pkgutil.get_data` reads data files through it,
-    # so in that case start looking for the caller one frame further up.
-    is_package_data = frame.f_code.co_qualname == "FileLoader.get_data"
-    caller = find_caller_for_file(name, frame.f_back if is_package_data else frame)
+    # A read that comes from the import system has no caller, and is ignored. But `pkgutil.get_data`
+    # reads data files through the import system's loader, so look past that one frame.
+    is_in_loader = frame.f_code.co_qualname == "FileLoader.get_data"
+    calling_frame = frame.f_back if is_in_loader else frame
+    caller = find_caller_for_file(name, calling_frame)
     if caller is None:
         return
 
@@ -134,7 +142,7 @@ def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object)
     name = os.fsdecode(target)
     for watch in watches_of_file(name):
         watch.record_write(name, caller)
-        if os_path.isdir(source):
+        if os_path.isdir(source):  # The event is raised before the rename happens.
             watch.record_new_directory(name)
 
 
@@ -370,8 +378,8 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
     if watch is None:  # No cached function is running.
         return
 
-    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new. A
-    # read by the user's code outranks any later read, and one by a library only another library's.
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
+    # After a read by the user's code, no read does. After one by a library, only the user's does.
     earlier_caller = watch.fully_recorded.get(name)
     if earlier_caller is Caller.USER:
         return
@@ -399,31 +407,40 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        The caller whose further reads of this variable can be skipped, because all those functions
-        have already recorded one. None if no read may be skipped.
+        Whose later reads of this variable would add nothing new, and can be skipped: everyone's
+        (`Caller.USER`), only those of libraries (`Caller.LIBRARY`), or nobody's (None).
     """
     # ``os.environ.get(name)`` asks for one variable, but ``os.environ[name]`` is also how
     # ``dict(os.environ)`` reads all of them.
     may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
 
-    recorded_callers = []
-    is_recorded_by_all = True
+    recorded_reads = []
     for watch in watches_of_variable(name):
         if may_be_copying:
             watch.record_environment_item(name, value, caller)
         else:
             watch.record_variable(name, value, caller)
+        recorded_reads.append(watch.variables.get(name))
 
-        if name in watch.variables:
-            recorded_callers.append(watch.variables[name].caller)
-        else:
-            is_recorded_by_all = False
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
 
-    if not is_recorded_by_all:
+    skippable_caller = _caller_recorded_by_all(recorded_reads)
+    if skippable_caller is None:
         return None
+
     if caller is Caller.LIBRARY and environment.selects_service(name):
         # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
-    return min(recorded_callers, default=Caller.USER)  # LIBRARY is less than USER.
+    return skippable_caller
+
+
+def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:
+    """Return None if a read is missing, `Caller.USER` if all are the user's, and else `LIBRARY`."""
+    common_caller = Caller.USER
+    for read in reads:
+        if read is None:
+            return None
+        if read.caller is Caller.LIBRARY:
+            common_caller = Caller.LIBRARY
+    return common_caller
