@@ -97,10 +97,11 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                     visited_inodes.add(inode)
                     pending += _list_data_entries(current)
         except (FileNotFoundError, NotADirectoryError, ValueError):
-            continue
-        except OSError as error:
+            continue  # Nothing is there, or the path is invalid.
+        except OSError as error:  # Being unreadable is a state, too, which may change later.
             other_states[current] = b"error %d" % (error.errno or 0)
         else:
+            # A pipe inside a directory is ignored, but one that was asked for is an error.
             if current == path and _is_stream(status):
                 raise UncheckableInput(f"the stream {path} cannot be checked without consuming it")
 
@@ -157,6 +158,8 @@ def status_of(path: str) -> os.stat_result | None:
 
 def read_states(paths: Iterable[str]) -> dict[str, bytes]:
     """Return the hash of the file at each path, or else `DIRECTORY` or `ABSENT`.
+
+    `DIRECTORY` stands for anything that exists but is not a regular file.
 
     Raises:
         UncheckableInput: A file cannot be hashed.
@@ -315,8 +318,8 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # This is not a link, so only its directory needs resolving. The final slash makes the
-            # lookup use `realpath` above, and its result is remembered for the file's neighbours.
+            # This is not a link, so only its directory needs resolving, and that is remembered for
+            # the other files in it. With a final slash, the directory takes the branch above.
             real_directory = self[os_path.join(directory, "")]
             real_path = os_path.join(real_directory, name)
 
