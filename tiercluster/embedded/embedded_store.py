@@ -155,7 +155,7 @@ class EmbeddedStore(Store):
         selection = selection_of(selector)
         deleted_count = yield from _delete_matching_keys(selection, on_deleted)
 
-        # Make a second pass if all selected keys share one hash slot, as those of one cached call
+        # Make a second pass if all selected keys share one slot, as those of one cached call
         # do. A running call may move its placeholder once within that slot, and so escape one pass:
         # 1. Our first batch ends before the placeholder.
         # 2. The function moves it to an earlier key, and sees that it has not been deleted.
