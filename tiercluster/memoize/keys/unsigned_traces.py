@@ -56,20 +56,21 @@ class InputAllowlist:
 
     def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         """Collect the variable names, strings and path segments that a call refers to."""
+        function = scheme.settings.function
         self._input_checker = scheme.input_checker_for(call)
         self._inputs = inputs
-        self._names = collect_call_strings(scheme.settings.function, call, ())
+        self._mentioned = collect_call_strings(function, call, extra_values=())
         self._allowed_variables = self._find_allowed_variables()
 
         # The value of an allowed variable, such as DATA_DIR, may name further files.
-        settings = [name for name in self._allowed_variables if environment.may_be_setting(name)]
-        if settings:
-            self._names = collect_call_strings(
-                scheme.settings.function, call, [os.getenv(name) for name in settings]
-            )
+        setting_values = [
+            os.getenv(name) for name in self._allowed_variables if environment.may_be_setting(name)
+        ]
+        if setting_values:
+            self._mentioned = collect_call_strings(function, call, extra_values=setting_values)
 
         # A file's name may be one word of a string, as in the command "sort data/a.txt".
-        self._call_strings = self._names.possible_names()
+        self._call_strings = self._mentioned.possible_names()
         words = [word for text in self._call_strings for word in text.split()]
         self._call_strings.update(word for word in words if "." in word)
 
@@ -84,21 +85,23 @@ class InputAllowlist:
     def allows(self, recorded: Input) -> bool:
         """Return whether an input is safe to check, because our own call might have recorded it.
 
-        Call this once for each input, and for directory listings first, because those permit the
-        files in them.
+        Call this once for each input, because each file may be checked only a few times. Begin with
+        the directory listings, because allowing one also allows the files in it.
         """
         name_length = len(recorded.name) + len(recorded.pattern)
-        if len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS:
+        is_oversized = len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS
+        if is_oversized:
             return False
 
         match recorded.kind:
             case Kind.FILE | Kind.OUTPUT | Kind.SIZE_AND_TIME | Kind.PRESENCE | Kind.LINK:
-                is_allowed = not recorded.pattern and self._allows_file(recorded)
-                return is_allowed and self._count_check(recorded)
+                if recorded.pattern:
+                    return False  # a single file has no glob pattern
+                return self._allows_file(recorded) and self._take_from_quota(recorded)
             case Kind.TREE:
                 return self._allows_tree(recorded)
             case Kind.LISTING:
-                return self._allows_listing(recorded) and self._count_check(recorded)
+                return self._allows_listing(recorded) and self._take_from_quota(recorded)
             case Kind.VARIABLE:
                 return os.fsdecode(recorded.name) in self._allowed_variables
             case Kind.SETTINGS | Kind.CHECKOUT:
@@ -115,15 +118,15 @@ class InputAllowlist:
     def _counts_by_kind(self) -> Counter[Kind]:
         return Counter(recorded.kind for recorded in self._inputs)
 
-    def _count_check(self, recorded: Input) -> bool:
-        """Count a check of a file or listing, and return whether it is within `MAX_REPEATS`.
+    def _take_from_quota(self, recorded: Input) -> bool:
+        """Use up one of the `MAX_REPEATS` checks of a file or listing; False if none was left.
 
         Files are counted by inode, so that an untrusted writer cannot make the reader check the
         same file over and over under different names.
         """
         status = files.status_of(self._input_checker.path_of(recorded))
         if status is None:
-            return True
+            return True  # the file does not exist, so there is nothing to read
 
         identity = (status.st_dev, status.st_ino, recorded.pattern)
         self._check_counts[identity] += 1
@@ -138,8 +141,8 @@ class InputAllowlist:
             return set()
 
         # Compare in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
-        mentioned = set(self._names.possible_variables())
-        mentioned.update(text.upper() for text in self._names.possible_names())
+        mentioned = set(self._mentioned.possible_variables())
+        mentioned.update(text.upper() for text in self._mentioned.possible_names())
         mentioned.update(name.upper() for name in self._input_checker.read_settings())
 
         allowed = set()
@@ -166,9 +169,10 @@ class InputAllowlist:
             return True  # there is no value that a hit could reveal
 
         library = name.partition("_")[0].lower()
-        return bool(library) and any(
-            word.lower().endswith(library) for word in self._names.identifiers
-        )
+        if not library:
+            return False
+        # For example, the identifier ``AsyncOpenAI`` shows that the code uses "openai".
+        return any(word.lower().endswith(library) for word in self._mentioned.identifiers)
 
     # --- files and directories ------------------------------------------------------------------
 
@@ -199,10 +203,10 @@ class InputAllowlist:
     def _allows_tree(self, recorded: Input) -> bool:
         """Return whether a whole directory tree may be checked, and count that check."""
         path = self._safe_absolute_path(recorded)
-        if path is None or not self._names.directory_above(path):
+        if path is None or not self._mentioned.directory_above(path):
             return False
         # A tree takes the same work whatever its pattern is, so all patterns count as one.
-        return self._allows_file(recorded) and self._count_check(replace(recorded, pattern=b""))
+        return self._allows_file(recorded) and self._take_from_quota(replace(recorded, pattern=b""))
 
     def _allows_listing(self, recorded: Input) -> bool:
         """Return whether our own call might list this directory with this glob pattern.
@@ -213,6 +217,7 @@ class InputAllowlist:
         if path is None or _contains_user_home(path) or not self._is_named_by_call(recorded, path):
             return False
 
+        # The call must mention the pattern too, either as recorded or as code would spell it.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
         if pattern_in_code not in self._glob_patterns and pattern not in self._glob_patterns:
@@ -233,8 +238,8 @@ class InputAllowlist:
 
         For example, ``rglob("*.csv")`` is recorded as "**/*.csv", but the code has only "*.csv".
         """
-        may_recurse = "rglob" in self._names.identifiers or "**" in self._known_segments
-        if may_recurse or self._names.directory_above(directory):
+        may_recurse = "rglob" in self._mentioned.identifiers or "**" in self._known_segments
+        if may_recurse or self._mentioned.directory_above(directory):
             return recorded_pattern.removeprefix("**/")
         return recorded_pattern
 
@@ -260,7 +265,7 @@ class InputAllowlist:
         if self._has_only_known_segments(os.fsdecode(recorded.name)):
             return True
 
-        directory = self._names.directory_above(path)
+        directory = self._mentioned.directory_above(path)
         if not directory:
             return False
         below_directory = path[len(directory) - 1 :]  # this keeps the directory's final slash
