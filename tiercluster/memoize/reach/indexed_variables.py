@@ -285,22 +285,34 @@ class _CachedLookup:
 
         Return None if that is not safe, so that the whole variable has to be hashed.
         """
-        # The value must be plain data. It may also have been plain data until the cached function
-        # changed it, for example by loading a model into it.
-        is_plain_data = selection.has_only_small_primitives or self._is_plain_data(selection)
-        if not is_plain_data:
-            part_id = self._variable.ref.id.for_part(selection.identity)
-            if latest_own_change(part_id) is None:
-                return None
-
-        part = self._reach.hash_selected_part(self._variable, keys)
-        if not is_plain_data and not variables_changed_by(part):
-            return None  # it was some other code that made that change
+        if selection.has_only_small_primitives or self._is_plain_data(selection):
+            hashed_value: Reach | None = self._reach.hash_selected_part(self._variable, keys)
+        else:
+            hashed_value = self._hash_if_changed_by_function(selection, keys)
+        if hashed_value is None:
+            return None
 
         # A string such as "select * from sales" leads to further inputs, which this would miss.
-        if _may_name_globals_or_code(part.files.strings, self._reach):
+        if _may_name_globals_or_code(hashed_value.files.strings, self._reach):
             return None
-        return part
+        return hashed_value
+
+    def _hash_if_changed_by_function(
+        self, selection: Selection, keys: Mapping[str, Any]
+    ) -> Reach | None:
+        """Hash a selected value if the cached function itself has changed it, or return None.
+
+        The value may have been plain data until the function loaded a model into it, for example.
+        It then has to be hashed in the same way as before.
+        """
+        value_id = self._variable.ref.id.for_part(selection.identity)
+        if latest_own_change(value_id) is None:
+            return None  # no cached function has changed it
+
+        hashed_value = self._reach.hash_selected_part(self._variable, keys)
+        if not variables_changed_by(hashed_value):
+            return None  # it was some other code that made the change
+        return hashed_value
 
     def _is_plain_data(self, selection: Selection) -> bool:
         """Return whether selected values can be hashed apart from the rest of their container.

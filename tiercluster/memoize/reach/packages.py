@@ -271,11 +271,13 @@ class PackageSources:
         settings_modules = [name for name in loaded_modules if _SETTINGS.search(name)]
         self.eager_modules |= {*imported_by_package, *settings_modules}
 
-        all_modules = set()
-        for file in files:
-            module_path = file.relative_path.removesuffix(".py").removesuffix("/__init__")
-            all_modules.add(self._package + module_path.replace("/", "."))
+        all_modules = {self._module_name_of(file) for file in files}
         self.lazy_modules = all_modules - self.eager_modules
+
+    def _module_name_of(self, file: _SourceFile) -> str:
+        """Return the name of a file's module, such as "sympy.core.add" for "/core/add.py"."""
+        module_path = file.relative_path.removesuffix(".py").removesuffix("/__init__")
+        return self._package + module_path.replace("/", ".")
 
     def _scan_other_code(self, modules: Mapping[str, ModuleType]) -> None:
         """Search the user's other source code for imports of this package and assignments to it."""
@@ -311,6 +313,7 @@ class PackageSources:
         if "-c" in sys.orig_argv:
             yield from sys.orig_argv  # the program was given as ``python -c "..."``
 
+        # Take the files of the user's other loaded packages, if they mention this one.
         other_packages = {
             name for name, module in modules.items() if "." not in name and user_package_of(module)
         }
@@ -319,7 +322,10 @@ class PackageSources:
             if name.partition(".")[0] not in other_packages:
                 continue
             path = file_of(globals_in(module))
-            if path and (source := _source_mentioning(self._package, path, _file_stamp(path))):
+            if not path:
+                continue
+            source = _source_mentioning(self._package, path, _file_stamp(path))
+            if source:
                 yield source
 
     def _find_settings(self, namespaces: Mapping[str, dict[str, Any]]) -> list[tuple[str, str]]:

@@ -172,7 +172,7 @@ class _Summarizer:
         summary = self._summary
         value = self._watch_global(self._variable)
         if not callable(value):
-            summary.strings.update(strings_in(value))
+            summary.strings.update(strings_in(value))  # they may name files that the code reads
         summary.digest = digest_of(self._describe(self._variable.name, value, MAX_LEVELS))
 
         # A new global in any of these modules may be one that the code mentions.
@@ -337,6 +337,7 @@ class _Summarizer:
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(kind, builtin))
         entries = self._watch_entries(value, base)
 
+        # A dict deep inside a private global is taken for one of the package's lookup tables.
         is_internal_table = base is dict and self._is_inside_private_global(name)
         if is_internal_table and kind is defaultdict:
             # Merely reading a defaultdict adds empty rows, which must not change the hash.
@@ -416,9 +417,9 @@ class _Summarizer:
         """Describe named values for hashing, except for special data such as ``__doc__``."""
         descriptions = []
         for name, value in sorted(members.items()):
-            if name.endswith("__") and not (callable(value) or hasattr(type(value), "__get__")):
+            if name.endswith("__") and not _is_method_or_descriptor(value):
                 continue
-            if type(value) in _NON_TEXT_PRIMITIVES:  # a shortcut
+            if type(value) in _NON_TEXT_PRIMITIVES:  # these stand for themselves, so save a call
                 descriptions.append((name, value))
             else:
                 descriptions.append((name, self._describe(name, value, levels)))
@@ -619,31 +620,39 @@ def find_imported_globals(
     If the code imports one, all of the package's settings are returned in its place.
     """
     variables: dict[str, Global] = {}
-    imports_lazy_module = summary.has_computed_imports
+    may_import_lazy_module = summary.has_computed_imports
 
     for module, names in summary.imports:
         if module in sources.lazy_modules:
-            imports_lazy_module = True
+            may_import_lazy_module = True
         if module not in sources.eager_modules:
             continue
 
         # In ``from package import name``, the name may be a lazy module too.
         lazy_submodules = {name for name in names if f"{module}.{name}" in sources.lazy_modules}
         if lazy_submodules:
-            imports_lazy_module = True
+            may_import_lazy_module = True
+        variables |= _globals_used_in(module, set(names) - lazy_submodules, guards)
 
-        namespace = globals_in(sys.modules.get(module))
-        other_names = set(names) - lazy_submodules
-        if other_names:
-            variables |= find_globals(namespace, other_names, guards)
-        else:  # nothing shows which globals the code uses
-            variables |= find_all_globals(namespace, guards)
-
-    if imports_lazy_module:
-        for module, name in sources.settings:
-            namespace = globals_in(sys.modules.get(module))
-            variables[f"{module}.{name}"] = Global(namespace, name, module)
+    if may_import_lazy_module:
+        variables |= _settings_of(sources)
     return variables
+
+
+def _globals_used_in(module: str, names: Collection[str], guards: Guards) -> dict[str, Global]:
+    """Return the globals of an imported module that code with these names may use."""
+    namespace = globals_in(sys.modules.get(module))
+    if names:
+        return find_globals(namespace, names, guards)
+    return find_all_globals(namespace, guards)  # nothing shows which of them the code uses
+
+
+def _settings_of(sources: PackageSources) -> dict[str, Global]:
+    settings = {}
+    for module, name in sources.settings:
+        namespace = globals_in(sys.modules.get(module))
+        settings[f"{module}.{name}"] = Global(namespace, name, module)
+    return settings
 
 
 def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Global]:
@@ -656,18 +665,18 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
     queue = deque([namespace])
 
     while queue:
-        current = queue.popleft()
-        guards.watch_contents(current)
-        module = module_name(current)
-        for name, value in list(current.items()):
+        module_globals = queue.popleft()
+        guards.watch_contents(module_globals)
+        module = module_name(module_globals)
+        for name, value in list(module_globals.items()):
             if name.endswith("__"):
                 continue
 
             if not _is_user_module(value):
-                variables[f"{module}.{name}"] = Global(current, name, module)
+                variables[f"{module}.{name}"] = Global(module_globals, name, module)
             elif id(globals_in(value)) not in visited_ids:
                 visited_ids.add(id(globals_in(value)))
-                guards.expect(partial(current.get, name), value)
+                guards.expect(partial(module_globals.get, name), value)
                 queue.append(globals_in(value))
     return variables
 
@@ -781,6 +790,10 @@ def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
 
     # In such a class, a subclass of dict, such as an LRU dict, is most likely a cache too.
     return issubclass(type(member), dict) and _is_immutable(kind)
+
+
+def _is_method_or_descriptor(value: Any) -> bool:
+    return callable(value) or hasattr(type(value), "__get__")
 
 
 def _is_immutable(kind: type) -> bool:

@@ -51,7 +51,7 @@ class ClassAnalyzer:
         self._findings.definitions.classes.append(kind)
         self._findings.definitions.class_labels[id(kind)] = str(symbol)
 
-        bases = self._guards.watch_attribute(kind, "__bases__")
+        bases = self._guards.watch_attribute(kind, "__bases__")  # notices a later replacement
         metaclass = type(kind)
         definition = (metaclass, bases, declared_fields(kind))
 
@@ -65,9 +65,9 @@ class ClassAnalyzer:
         self._add_annotations(kind, context)
         self._add_members(symbol, kind, context)
 
-        return self._variables.add_value(
-            f"the definition of {symbol}", definition, context.ignoring_unhashable(), owner=kind
-        )
+        lenient = context.ignoring_unhashable()
+        label = f"the definition of {symbol}"
+        return self._variables.add_value(label, definition, lenient, owner=kind)
 
     def _add_subclasses_if_read(self, symbol: Symbol, kind: type, context: Context) -> None:
         subclasses = VariableRef(

@@ -252,15 +252,19 @@ class FunctionAnalyzer:
     def _add_closure_without_state(
         self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
     ) -> list[str | None]:
-        """Add the defaults and closure of a library's function to the key, and return the labels.
+        """Add the defaults and closure of a library's function to the cache key.
 
         State that the function changes as it runs, such as a count of retries, is left out.
+
+        Returns:
+            The names under which the closure variables are hashed.
         """
         lenient = context.ignoring_unhashable()
         written_parts = written_closure_parts(code, closure_of(function))
         self._add_defaults(label, function, lenient)
-        self._add_decorator_options(label, function, written_parts, lenient)
 
+        # Of the variables that it changes, hash only the fixed attributes. Hash the others whole.
+        self._add_decorator_options(label, function, written_parts, lenient)
         read_only_uses = [use for use in code.uses if use.name not in written_parts]
         return self._add_whole_closure_variables(label, function, read_only_uses, context)
 
@@ -309,7 +313,7 @@ class FunctionAnalyzer:
         """
         self.state.guards.watch_attribute(function, "__wrapped__")
         callee_options = function._tracking()
-        version_or_code = function._stands_for()
+        function_and_options = function._stands_for()  # what identifies the cached function
 
         # The options of both functions apply. Where they conflict, the caller's win.
         caller_options = caller_context.tracking
@@ -320,14 +324,14 @@ class FunctionAnalyzer:
         context = Context(caller_context.if_unhashable, combined_options)
 
         if function._has_custom_key():
-            # The caller's key does not include whatever that custom key covers, so warn the user.
+            # A custom key ignores edits, so the caller may get and store an outdated result.
             name = getattr(function, "__name__", label)
             self.state.findings.warnings.general.append(messages.callee_has_custom_key(name))
 
         self.add_code_in_options(label, context, owner=function)
         self._add_attributes_if_read(label, function, context)
         return self.variables.add_value(
-            f"the version in {label}", version_or_code, context, owner=function
+            f"the version in {label}", function_and_options, context, owner=function
         )
 
     def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
@@ -426,7 +430,7 @@ class FunctionAnalyzer:
         if code.co_argcount:
             values = guards.watch_attribute(function, "__defaults__") or ()
             names = code.co_varnames[: code.co_argcount]
-            # The values belong to the last parameters.
+            # Only the last parameters have defaults, so pair them up from the end.
             defaults.update(zip(reversed(names), reversed(values), strict=False))
 
         if code.co_kwonlyargcount:
@@ -444,6 +448,7 @@ class FunctionAnalyzer:
         attributes = self.state.guards.watch_attribute(function, "__dict__")
         self.state.guards.watch_contents(attributes)
 
+        # Include the attributes that the function will only give itself once it runs.
         names = {*attributes, *_attributes_set_by_itself(function)}
         for name in sorted(names - context.tracking.untracked):
             if is_special(name) and name != "__wrapped__":

@@ -43,6 +43,7 @@ class Introspection:
             )
             self._state.defer_until_read(name, partial(self._variables.add, attribute))
 
+        # An annotation in quotes, such as "Order", refers to a class that must be added as well.
         if type(definition) is FunctionType:
             add_quoted_types = partial(self._add_quoted_types_of, definition, context)
             self._state.defer_until_read("__annotations__", add_quoted_types)
@@ -69,6 +70,7 @@ class Introspection:
     ) -> None:
         """Add the classes and type aliases that annotations such as ``"list[Order]"`` refer to."""
         for use in globals_in_quoted_hints(hints):
+            # For "models.Order", the global is ``models``, and the type is its attribute ``Order``.
             global_value = namespace.get(use.name)
             named_type = static_attribute(global_value, use.path)
             qualified_name = f"{module_name(namespace)}.{use.name}"

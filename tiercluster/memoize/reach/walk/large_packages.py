@@ -73,13 +73,14 @@ class LargePackages:
         while queue:
             referrer, mentioned_globals = queue.popleft()
             for qualified_name, variable in sorted(mentioned_globals.items()):
-                symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
-                symbol = self._state.unique_symbol(variable.namespace, symbol, context)
-
                 # The code is not analyzed, so assume that it may change any global it mentions.
                 self._findings.writes.writers[variable.name].add(referrer)
-                if symbol in self._findings.summarized:
-                    continue  # it has been hashed already
+
+                plain_symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
+                symbol = self._state.unique_symbol(variable.namespace, plain_symbol, context)
+                is_already_hashed = symbol in self._findings.summarized
+                if is_already_hashed:
+                    continue
 
                 if variable.package not in self._large_packages:
                     # The code has led out of the large packages, so the normal analysis applies.

@@ -75,7 +75,7 @@ class ReferenceResolver:
             The label under which the variable is hashed, or None if this use adds nothing.
         """
         self._record_module_access(namespace, use.name)
-        if use.name in _MODULE_METADATA:
+        if use.name in _MODULE_METADATA:  # such as ``__name__``
             return None
 
         qualified_name = f"{module_name(namespace)}.{use.name}"
@@ -163,13 +163,16 @@ class ReferenceResolver:
     # --- any variable ---------------------------------------------------------------------------
 
     def add_use(self, variable: VariableRef, use: Use) -> str | None:
-        """Add to the key what one use of a global or closure variable reads.
+        """Add to the cache key what one use of a global or closure variable reads.
+
+        A *use* is one place in the code, such as ``config.rate`` or ``calls.append(x)``.
 
         Returns:
-            The label of what was added, or None if the use only writes to the variable.
+            The name under which the value is hashed, or None if the use only writes to it.
         """
         value = variable.getter()
         if self._is_module_attribute_to_follow(value, use):
+            # Hash only the attribute, and check later that the variable still holds this module.
             self._guards.expect(variable.getter, value)
             return self.add_module_attribute(value, use, variable.context)
 

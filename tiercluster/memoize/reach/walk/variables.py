@@ -225,7 +225,7 @@ class VariableHasher:
         hints = self._findings.files
         strings = held_strings(name, hashed.value)
         hints.variable_strings.update(strings)
-        hints.strings.update(text for _, text in strings)
+        hints.strings.update(text for _holder, text in strings)
 
         selection = hashed.selection  # the part that the code reads, or None for the whole variable
         may_be_large = hashed.description.needs_rehashing or hashed.description.has_constant
@@ -236,7 +236,7 @@ class VariableHasher:
             select_again = selection.repeat
             hints.getters.append(lambda: select_again().values)
         else:
-            hints.getters.append(selection.values.copy)
+            hints.getters.append(selection.values.copy)  # small values can simply be kept
 
     def _warn_if_incomplete(
         self,

@@ -110,6 +110,8 @@ class Walk:
         """Hash the function at which the search starts, and everything that it refers to."""
         origin = self._findings.origin
         context = Context(IfUnhashable.RAISE, origin.tracking)
+
+        # Hashing these two queues the functions in them, which lead to everything else.
         self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
         self._functions.add_code_in_options("the decorator", context, owner=None)
         self._process_queue()
@@ -122,15 +124,16 @@ class Walk:
     def _finish_with_extension(self, extension: Extension) -> None:
         """Add the code and variables that one call's arguments select, and end the search.
 
-        The checks for changes of these additions are stored separately, as ``extension_guards``.
+        For example, if the call reads ``documents[3]``, that object's class is added. The checks
+        that detect a later change of these additions are stored as ``extension_guards``.
         """
         findings = self._findings
-        if findings.symbols == extension.base_symbols:
-            # What was found so far is the function's usual state, which each call checks anyway.
+        is_function_unchanged = findings.symbols == extension.base_symbols
+        if is_function_unchanged:
+            # Each call checks the function's own inputs anyway, so skip the checks made so far.
             first_check = findings.guards.position()
         else:
-            # That state has changed in the meantime, so keep all checks from the very first.
-            first_check = GuardPosition()
+            first_check = GuardPosition()  # the very beginning, to keep all checks
 
         self._add_extension(extension)
         self._large_packages.finish()
