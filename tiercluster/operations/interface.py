@@ -190,8 +190,7 @@ class Store(Protocol):
 
     Attributes:
         directory: The store's directory, if it is on this machine. No secret may be kept there.
-        file_bytes: Values up to this size are never stored as files. See
-            docs/design/large-values.md.
+        file_bytes: Values up to this size are never stored as files.
         inline_bytes: The `GetOp.inline_bytes` for reads that will download any large value.
     """
 

@@ -43,7 +43,7 @@ NETWORK_FILE_SYSTEMS = frozenset(
 # Version control and backup tools skip a directory that has these files.
 TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
 _FOLDER_FLAGS = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
-_DESCRIPTOR_PATH_PARTS = 5  # in /proc/self/fd/N, counting the root
+_DESCRIPTOR_PATH_PARTS = 5  # in the path of a descriptor below OWN_PROCESS, with the root
 
 
 class LockFile(OpenFile):
@@ -178,7 +178,7 @@ class LocalDirectory:
             pinned._remove_unsafe_links()
             yield pinned.copies
         except OSError as error:
-            # Show the user the ordinary path, instead of /proc/self/fd/N/...
+            # Show the user the ordinary path, instead of the one through our descriptor.
             if isinstance(error.filename, str) and error.filename.startswith(str(OWN_PROCESS)):
                 relative_parts = Path(error.filename).parts[_DESCRIPTOR_PATH_PARTS:]
                 error.filename = str(self.name.joinpath(*relative_parts))
