@@ -43,6 +43,7 @@ from tiercluster.tiermap import AdminState, Member, Tier, TierRef, has_working_d
 
 SUSTAIN_S = 8.0  # for how long a disk must be slow, without a break
 MIN_SLOW_TESTS = 2  # because a single stall can make one test take as long as it likes
+OVERDUE_S = 2.0  # a test that has not ended after this long counts as a slow one
 SLOWER_THAN_PEERS = 5.0  # times their median
 MIN_PEERS = 2  # with a single peer, nobody can tell which of the two is unusual
 MAX_PEERS = 4
@@ -107,7 +108,10 @@ class _Investigation:
 
     def has_stayed_slow(self, now: float) -> bool:
         """Return whether all tests have been slow for SUSTAIN_S, whatever the peers say."""
-        return self.slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + SUSTAIN_S
+        # A test may wait behind a long backlog. It need not end to show that the disk is slow.
+        is_overdue = now >= self.next_test_at + OVERDUE_S
+        slow_tests = self.slow_tests + 1 if is_overdue else self.slow_tests
+        return slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + SUSTAIN_S
 
     def record_result(self, slowness: Slowness, now: float) -> None:
         if max(slowness.writing, slowness.reading) > MAX_SLOWNESS:

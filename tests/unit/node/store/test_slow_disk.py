@@ -45,6 +45,7 @@ class Node:
         self.now = 0.0
         self.slowness: Slowness | Failure = LIMPING
         self.peers_slowness: Slowness | None = FAST
+        self.ends_tests = True
         self.tests = 0
         self.sustained_tests = 0
         self._answers: list[Callable[[], None]] = []
@@ -93,7 +94,8 @@ class Node:
     def transfer(self, order: ColdSpeedTest, finish: Finish, now: float, patience_s: float) -> None:
         self.tests += 1
         self.sustained_tests += order.is_sustained
-        self._answers.append(lambda: finish(self._outcome_of_test(), self.now))
+        if self.ends_tests:
+            self._answers.append(lambda: finish(self._outcome_of_test(), self.now))
 
     def _outcome_of_test(self) -> ColdResult:
         if isinstance(self.slowness, Failure):
@@ -196,6 +198,20 @@ def test_a_stall_that_passes_ends_the_suspicion_and_the_tests() -> None:
     tests = node.tests
     node.run(60.0)
     assert (node.report, node.tests) == (None, tests)
+
+
+@pytest.mark.parametrize(("first_result", "wants_out"), [(LIMPING, True), (FAST, False)])
+def test_a_test_that_waits_behind_a_backlog_confirms_a_slow_result(
+    first_result: Slowness, wants_out: bool
+) -> None:
+    node = Node()
+    node.slowness = first_result
+    node.run(2 * STEP_S, ONE_SLOW_SYNC)
+    assert node.tests == 1
+
+    node.ends_tests = False
+    node.run(SUSTAIN_S + 1, ONE_SLOW_SYNC)
+    assert node.wants_out is wants_out
 
 
 def test_one_fast_test_restarts_the_wait() -> None:
