@@ -97,7 +97,7 @@ class Download:
         self._avoided = self._first_holders[:1]
         for owner in self._avoided:
             waited_s = read.answer_times.pop(owner, 0.0)
-            # A late answer from a near owner means that it has waited for its disk in vain.
+            # A late answer from a near owner means that it gave up waiting for its disk.
             attempt = Measurement(bytes_of(1), waited_s)
             if not attempt.is_fast and not read.path.is_far:
                 self._speeds.note(owner, attempt, monotonic())

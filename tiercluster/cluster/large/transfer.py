@@ -578,7 +578,7 @@ class Transfer:
         if not self._is_overdue:  # the last bytes of abandoned jobs must not earn another round
             meter.charge(self._allowance, monotonic())
 
-        if all(job.error for job in jobs):  # the time was spent in vain
+        if all(job.error for job in jobs):  # no job succeeded, so the time counts as lost
             self._left_s -= monotonic() - max(began, self._progress_at)
         for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())

@@ -281,7 +281,7 @@ class QuorumStatus:
 
         # A stalled worker does not wait for a sign that the others are ahead. If it was the leader,
         # they may have nothing to decide but this node's own proposals.
-        # If all voters stall at once, they subscribe to each other in vain, but without harm. None
+        # If all voters stall at once, they all subscribe to each other, which does no harm. None
         # of them reports a quorum first-hand, and each returns to its worker when that resumes.
         was_left_behind = self.is_left_behind
         self.is_left_behind = self._is_stalled or self._is_cut_off
