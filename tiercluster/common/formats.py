@@ -25,7 +25,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "hashes": 1,  # node/store/tables/key_hashes.py, and their secret in the map
     "index": 7,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,arrears}.py
     "ledger": 4,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
-    "map": 3,  # tiermap/*encoding.py, node/workers/saved_map.py
+    "map": 4,  # tiermap/*encoding.py, node/workers/saved_map.py
     "parts": 1,  # operations/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
     "shards": 1,  # cli/run/machine.py
@@ -33,7 +33,7 @@ FORMATS: Final[Mapping[str, int]] = {
 }
 OF_NODES: Final = tuple(name for name in FORMATS if name != "embedded")
 # The oldest versions that can be read. No release wrote the ones before them.
-OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 7, "ledger": 4, "map": 3}
+OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 7, "ledger": 4, "map": 4}
 FORMATS_FILE: Final = "formats"
 MAX_FILE_BYTES: Final = 4096  # the most that is read of that file
 

@@ -22,7 +22,6 @@ from .encoding import (
 )
 from .types import (
     DEFAULT_REPLICAS,
-    GIVEN_UP,
     LOST,
     MAX_EVENTS,
     MAX_MEMBERS,
@@ -37,8 +36,6 @@ from .types import (
     NO_STATE,
     ON_ETCD,
     READ_ONLY,
-    SLOW,
-    STOPPED,
     TIERS,
     AdminState,
     Event,
@@ -52,6 +49,7 @@ from .types import (
     Outcome,
     OutcomeCode,
     Places,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -132,7 +130,6 @@ else:
 
 __all__ = [
     "DEFAULT_REPLICAS",
-    "GIVEN_UP",
     "LOST",
     "MAX_EVENTS",
     "MAX_MEMBERS",
@@ -148,8 +145,6 @@ __all__ = [
     "NO_STATE",
     "ON_ETCD",
     "READ_ONLY",
-    "SLOW",
-    "STOPPED",
     "TIERS",
     "AbandonStep",
     "AdminState",
@@ -183,6 +178,7 @@ __all__ = [
     "Outcome",
     "OutcomeCode",
     "Places",
+    "ReasonCode",
     "Rebalanced",
     "RecoverVoters",
     "RemoveNode",

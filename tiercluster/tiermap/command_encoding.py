@@ -10,7 +10,7 @@ from typing import Final, get_args
 
 from tiercluster.common.codec import from_plain
 
-from .commands import Command, TierRecovered
+from .commands import Command
 from .encoding import build_frame, parse_frame
 
 MAX_COMMAND_BYTES: Final = 64 * 1024
@@ -18,8 +18,6 @@ MAX_COMMAND_BYTES: Final = 64 * 1024
 # A command's kind is the name of its class: NodeJoined is "node_joined". Logs on disk hold it.
 _KIND_OF = {cls: re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower() for cls in get_args(Command)}
 _COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items()}
-# Logs on disk may be older than the last field of TierRecovered, `along`.
-_FIELDS_BEFORE_ALONG = len(TierRecovered.__dataclass_fields__) - 1
 
 
 def encode_command(command: Command) -> bytes:
@@ -40,6 +38,4 @@ def decode_command(frame: bytes) -> Command:
     kind, fields = parse_frame(frame, MAX_COMMAND_BYTES)
     if kind not in _COMMANDS:
         raise ValueError(f"unknown command {kind[:40]!r}")
-    if kind == "tier_recovered" and len(fields) == _FIELDS_BEFORE_ALONG:
-        fields = [*fields, []]
     return from_plain(_COMMANDS[kind], fields)

@@ -19,7 +19,6 @@ from .types import (
     DEFAULT_REPLICAS,
     MAX_MEMBERS,
     MAX_REPLICAS,
-    SLOW,
     TIERS,
     Address,
     Count,
@@ -313,18 +312,15 @@ class TierFailed(CommandHeader):
     The command is ignored if the tier has been emptied since (its ``generation`` differs). It is
     refused if too many tiers would be out of service, and the tier is then only flagged as suspect.
 
-    If the reason begins with SLOW, the tier works, but much more slowly than its peers. Its node
-    keeps using it until this command takes effect, and a refusal does not flag it.
+    With ``is_slow``, the tier works, but much more slowly than its peers. Its node keeps
+    using it until this command takes effect, and a refusal does not flag it.
     """
 
     ref: TierRef
     generation: Count
     reason: Reason
     evidence: Evidence = ()
-
-    @property
-    def is_slow(self) -> bool:
-        return self.reason.startswith(SLOW)
+    is_slow: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -54,17 +54,10 @@ DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
-SLOW = "slow: "  # begins the reason of a tier that was taken out for being slow
-# The reasons of a DRAINING tier that waits for other copies only while they are being made, and of
-# one that no longer does.
-FORCED = "drain forced"
-GIVEN_UP = "drain forced; no other node takes what is left"
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
 FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
 CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
 LOST = "LOST"  # in place of a state, in the event of a `Loss`
-STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
-REMOVED_BY_FORCE = "removed while UP"  # prefix of the reason, if a lease may still run
 
 T = TypeVar("T")
 
@@ -180,6 +173,39 @@ def _within_limits(value: str | int | float) -> str | int | float:
     return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
 
 
+class ReasonCode(StrEnum):
+    """Why a tier or a member last changed.
+
+    Each ``reason`` is a text for people, which any release may reword. Code must look only at the
+    ``reason_code`` beside it. The values are part of the map's format.
+    """
+
+    # Tiers
+    FAILED = "failed"
+    SLOW = "slow"  # it works, but much more slowly than its peers
+    SUSPECTED = "suspected"  # it is failing, but too many other tiers are out of service
+    PROBED = "probed"  # it has passed its first probe
+    RECOVERED = "recovered"
+    RESTARTED = "restarted"  # its node has restarted
+    DRAIN_REQUESTED = "drain_requested"  # the drain waits until other members have the data
+    DRAIN_FORCED = "drain_forced"  # the drain waits only while data is being copied
+    DRAIN_GIVEN_UP = "drain_given_up"  # a forced drain no longer waits
+    DRAINED = "drained"
+    RESTORED = "restored"
+    DISK_UNPLACED = "disk_unplaced"  # only in events: a failed disk no longer counts as a replica
+    DISK_PLACED = "disk_placed"  # only in events: that disk counts as a replica again
+
+    # Members
+    JOINED = "joined"
+    STOPPED = "stopped"  # it has stopped cleanly
+    UNREACHABLE = "unreachable"
+    LATE = "late"  # a stopped cluster has resumed without it
+    ABANDONED = "abandoned"  # the voters were replaced by force without it
+    REMOVED = "removed"
+    REMOVED_BY_FORCE = "removed_by_force"  # it was still in service, so it may still have a lease
+    READMITTED = "readmitted"
+
+
 # --- Tiers ----------------------------------------------------------------------------------------
 
 
@@ -292,6 +318,7 @@ class TierRecord:
     since_version: Count = 0
     evidence: Evidence = ()
     is_read_only: bool = False  # it counts as DOWN, but its node still reads it (`DiskReadOnly`)
+    reason_code: ReasonCode | None = None  # None until the first change
 
     @property
     def is_usable(self) -> bool:
@@ -304,12 +331,12 @@ class TierRecord:
     @property
     def is_slow(self) -> bool:
         """Whether the tier is out of service for being slow, and not for a failure."""
-        return self.health is Health.DOWN and self.reason.startswith(SLOW)
+        return self.health is Health.DOWN and self.reason_code is ReasonCode.SLOW
 
     @property
     def is_forced(self) -> bool:
         """Whether the tier is in a forced drain, and still waits for others to copy its data."""
-        return self.admin is AdminState.DRAINING and self.reason == FORCED
+        return self.admin is AdminState.DRAINING and self.reason_code is ReasonCode.DRAIN_FORCED
 
     @property
     def is_readable(self) -> bool:
@@ -400,6 +427,7 @@ class Member:
     declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
     visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)
     keeps_last_copies: bool = False  # it left with values that no other member may have
+    reason_code: ReasonCode | None = None  # says the same as ``reason``, for code to decide on
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -430,6 +458,11 @@ class Member:
         `TierMap.started_as` verifies the guess.
         """
         return first_member_of(self.id) if self.host else self.id
+
+    @property
+    def has_stopped_cleanly(self) -> bool:
+        """Whether the member is DOWN because it was stopped, and not because it fell silent."""
+        return self.state is NodeState.DOWN and self.reason_code is ReasonCode.STOPPED
 
     @property
     def votes(self) -> bool:
@@ -1093,6 +1126,8 @@ class Event:
         by: Who proposed the change.
         reason: Why it was proposed.
         evidence: The observations that support the reason.
+        reason_code: A fixed name for the reason, such as ``"stopped"``, if it has one. The wording
+            of ``reason`` may change between releases.
     """
 
     version: Count
@@ -1103,6 +1138,7 @@ class Event:
     by: Name
     reason: Reason
     evidence: Evidence = ()
+    reason_code: ReasonCode | None = None
 
 
 class Loss(StrEnum):

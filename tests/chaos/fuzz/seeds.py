@@ -39,6 +39,7 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Ttl,
 )
+from tiercluster.cluster.protocol.node_status import TierNote
 from tiercluster.common import codec
 from tiercluster.common.codec import Unsigned
 from tiercluster.node.cold.cold_store import ColdStore
@@ -394,7 +395,10 @@ def blocks() -> tuple[bytes, ...]:
 def view() -> NodeView:
     """Of a node that serves."""
     leader = ConsensusReport("n1", True, True, "")
-    tiers, breakers = (TierStats(1, 2, 3, 4, 5, note="shrunk"),) * 3, ("closed", "open", "closed")
+    tiers, breakers = (
+        (TierStats(1, 2, 3, 4, 5, note=TierNote.SHRUNK),) * 3,
+        ("closed", "open", "closed"),
+    )
     stats = ShardStats(tiers, (("reads", 7),), breakers)
     return NodeView("n1", True, True, "lease held", state().map, leader, stats, (("ticks", 1),))
 

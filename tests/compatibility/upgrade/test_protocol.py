@@ -25,6 +25,7 @@ DIGESTS = {
     7: "898668c9acad21e7",
     8: "1dd0ebd1066607a6",
     9: "b2a25220ad88f689",
+    10: "4b42cf5c0609b107",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

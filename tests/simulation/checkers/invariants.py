@@ -35,7 +35,6 @@ from tiercluster.node.store.tiers.entry import REMOTE
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
-    STOPPED,
     TIERS,
     Command,
     Health,
@@ -43,6 +42,7 @@ from tiercluster.tiermap import (
     Member,
     NodeJoined,
     NodeState,
+    ReasonCode,
     RecoverVoters,
     ReportUnreachable,
     Restore,
@@ -185,7 +185,7 @@ class Checkers:
         now = new.member(node.name)
         if core is None or was is None or now is None or was.state is now.state:
             return
-        if now.reason == STOPPED:  # a stop of all had waited for this vote
+        if now.reason_code is ReasonCode.STOPPED:  # a stop of all had waited for this vote
             return
         knows = core.view.incarnation == was.incarnation and core.view.grantors == old.grantors
         if knows and node.clock() < core._lease.held_until:

@@ -109,7 +109,7 @@ class ShardSeat:
             self._wake(TURN_S)
         if self._core.is_stopped:  # the thread ends
             self._is_over = True
-            self.tell_control(ShardStopped("stopped"))
+            self.tell_control(ShardStopped())
 
     def _step(self, event: Event, now: float) -> None:
         """Pass an event to the core, showing each request to the checkers first."""

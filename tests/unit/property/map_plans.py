@@ -8,7 +8,6 @@ from dataclasses import replace
 from hypothesis import strategies as st
 
 from tiercluster.tiermap import (
-    SLOW,
     TIERS,
     AbandonStep,
     AdminState,
@@ -118,7 +117,8 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         **envelope,
         ref=refs,
         generation=generations,
-        reason=st.sampled_from(["EIO", "timeout", f"{SLOW}12 ms"]),
+        reason=st.sampled_from(["EIO", "timeout", "slow: 12 ms"]),
+        is_slow=st.sampled_from([False, False, True]),
         evidence=evidences,
     ),
     st.builds(TierRecovering, **envelope, ref=refs, generation=generations, evidence=evidences),

@@ -29,7 +29,6 @@ from tiercluster.tiermap import (
     TierFailed,
     TierMap,
     TierRecord,
-    TierRecovered,
     TierRef,
     brief,
     decode_command,
@@ -60,7 +59,7 @@ FAILED = TierFailed(
 
 def test_the_frame_of_a_known_command_never_changes() -> None:
     assert cbor2.loads(encode_command(FAILED)) == [
-        3,
+        4,
         "tier_failed",
         "c1",
         "n2",
@@ -69,6 +68,7 @@ def test_the_frame_of_a_known_command_never_changes() -> None:
         3,
         "EIO",
         [["failures", 5], ["rate", 0.5], ["path", "/data"]],
+        False,
     ]
 
 
@@ -82,7 +82,7 @@ def test_the_kinds_of_commands_stay_as_the_logs_on_disk_have_them() -> None:
     )
     for kind in kinds.split():
         with pytest.raises(ValueError, match=r"has \d+ fields"):
-            decode_command(frame(3, kind))
+            decode_command(frame(4, kind))
 
 
 def test_equal_commands_have_equal_frames_whatever_number_type_they_were_made_with() -> None:
@@ -128,33 +128,33 @@ STRANGE = {
     "no CBOR": b"\xff\xff",
     "no array": frame()[:0] + cbor2.dumps({"a": 1}),
     "an empty array": frame(),
-    "no kind": frame(3),
-    "a kind that is a number": frame(3, 7),
-    "an unknown kind": frame(3, "explode", "c1", "n2", 1.5),
+    "no kind": frame(4),
+    "a kind that is a number": frame(4, 7),
+    "an unknown kind": frame(4, "explode", "c1", "n2", 1.5),
     "a version that is true": frame(True, "barrier", "b", "n1", 0.0),
-    "a version that is a fraction": frame(3.0, "barrier", "b", "n1", 0.0),
-    "a field too few": frame(3, "barrier", "b", "n1"),
-    "a field too many": frame(3, "barrier", "b", "n1", 0.0, 0),
-    "no id": frame(3, "barrier", "", "n1", 0.0),
-    "a long id": frame(3, "barrier", "b" * 129, "n1", 0.0),
-    "a time that is none": frame(3, "barrier", "b", "n1", float("nan")),
-    "a time without end": frame(3, "barrier", "b", "n1", float("inf")),
-    "a time that is true": frame(3, "drain", "b", "n1", "now", "n1", [], False),
-    "a node with a slash": frame(3, "drain", "b", "n1", 0.0, "a/b", [], False),
-    "a node without end": frame(3, "drain", "b", "n1", 0.0, "n" * 65, [], False),
-    "a node with a line end": frame(3, "drain", "b", "n1", 0.0, "n1\n", [], False),
-    "a tier that is none": frame(3, "drain", "b", "n1", 0.0, "n1", ["tepid"], False),
-    "a tier that is a list": frame(3, "drain", "b", "n1", 0.0, "n1", [["hot"]], False),
-    "four tiers": frame(3, "drain", "b", "n1", 0.0, "n1", ["hot"] * 4, False),
-    "a flag that is a number": frame(3, "drain", "b", "n1", 0.0, "n1", [], 0),
-    "bytes for text": frame(3, "drain", "b", "n1", 0.0, b"n1", [], False),
+    "a version that is a fraction": frame(4.0, "barrier", "b", "n1", 0.0),
+    "a field too few": frame(4, "barrier", "b", "n1"),
+    "a field too many": frame(4, "barrier", "b", "n1", 0.0, 0),
+    "no id": frame(4, "barrier", "", "n1", 0.0),
+    "a long id": frame(4, "barrier", "b" * 129, "n1", 0.0),
+    "a time that is none": frame(4, "barrier", "b", "n1", float("nan")),
+    "a time without end": frame(4, "barrier", "b", "n1", float("inf")),
+    "a time that is true": frame(4, "drain", "b", "n1", "now", "n1", [], False),
+    "a node with a slash": frame(4, "drain", "b", "n1", 0.0, "a/b", [], False),
+    "a node without end": frame(4, "drain", "b", "n1", 0.0, "n" * 65, [], False),
+    "a node with a line end": frame(4, "drain", "b", "n1", 0.0, "n1\n", [], False),
+    "a tier that is none": frame(4, "drain", "b", "n1", 0.0, "n1", ["tepid"], False),
+    "a tier that is a list": frame(4, "drain", "b", "n1", 0.0, "n1", [["hot"]], False),
+    "four tiers": frame(4, "drain", "b", "n1", 0.0, "n1", ["hot"] * 4, False),
+    "a flag that is a number": frame(4, "drain", "b", "n1", 0.0, "n1", [], 0),
+    "bytes for text": frame(4, "drain", "b", "n1", 0.0, b"n1", [], False),
     "a tag": cbor2.dumps([3, "barrier", "b", "n1", cbor2.CBORTag(1, 0)]),
-    "a big number": frame(3, "barrier", "b", "n1", 2**70),
+    "a big number": frame(4, "barrier", "b", "n1", 2**70),
     "an array of unknown length": b"\x9f\x01\xff",
     "a text of unknown length": b"\x81\x7f\x61a\xff",
     "an array longer than its frame": b"\x9b\x00\x00\x00\xff\xff\xff\xff\xff",
     "a text longer than its frame": b"\x81\x7b\x00\x00\x00\xff\xff\xff\xff\xff",
-    "a text that is no UTF-8": b"\x85\x03\x67barrier\x61b\x61\xff\x00",
+    "a text that is no UTF-8": b"\x85\x04\x67barrier\x61b\x61\xff\x00",
     "deep nesting": b"\x81" * 50_000 + b"\x00",
     "bytes behind the frame": encode_command(FAILED) + b"\x00",
     "null": b"\xf6",
@@ -177,7 +177,7 @@ def test_a_malformed_frame_is_a_value_error(name: str) -> None:
         (b"\x9f\x01\xff", "unknown length"),
         (b"\xc1\x00", "type 6"),
         (b"\xa1\x00\x00", "type 5"),
-        (frame(3, "barrier", "b"), "Barrier has 3 fields"),
+        (frame(4, "barrier", "b"), "Barrier has 3 fields"),
     ],
 )
 def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: str) -> None:
@@ -186,9 +186,9 @@ def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: s
 
 
 def test_another_version_is_named() -> None:
-    told = "tier map format 4, not 3: upgrade this reader"
+    told = "tier map format 5, not 4: upgrade this reader"
     with pytest.raises(ValueError, match=told):
-        decode_command(frame(4, "barrier", "b", "n1", 0.0, "more"))
+        decode_command(frame(5, "barrier", "b", "n1", 0.0, "more"))
 
 
 def test_a_frame_of_another_kind_is_named() -> None:
@@ -333,9 +333,9 @@ def test_a_delta_that_no_member_could_decode_is_not_encoded() -> None:
         encode_delta(delta)
 
 
-def test_a_log_may_hold_a_recovery_from_before_tiers_returned_together() -> None:
+def test_a_log_from_before_reasons_had_codes_is_refused() -> None:
     frame = bytes.fromhex(
         "89036e746965725f7265636f76657265646163626e31f9000082626e3164636f6c6402f580"
     )
-    ref = TierRef("n1", Tier.COLD)
-    assert decode_command(frame) == TierRecovered(id="c", by="n1", ref=ref, generation=2, keep=True)
+    with pytest.raises(ValueError, match="tier map format 3, not 4"):
+        decode_command(frame)

@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
-from tiercluster.cluster.protocol.node_status import decode_status
+from tiercluster.cluster.protocol.node_status import TierNote, decode_status
 from tiercluster.cluster.session.operations import MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
@@ -525,7 +525,7 @@ class _Disks:
             with suppress(Unavailable, DeadlineExceeded):
                 yield ask
                 disk = decode_status(ask.result).tier("cold")
-                if disk.note != "shrunk":  # a shrunk disk's limit is only temporarily low
+                if disk.note is not TierNote.SHRUNK:  # its limit would be only temporarily low
                     size = disk.capacity_bytes
                     self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
                     self._known[node] = self._sizes[-1]

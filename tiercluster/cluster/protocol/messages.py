@@ -48,7 +48,6 @@ TRUSTED = 0  # in place of an application: a node, the operator, or anybody with
 PRIOR_S = 8.0  # a call that began longer ago than this cannot use `Request.prior`
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
 QUERY_SEQ = 0  # in place of the number of a `Replicate`
-NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 
@@ -639,9 +638,15 @@ class Confirmed(Result):
 
 @message
 class Refusal(Result):
-    """The explanation in a reply whose status is neither OK nor STALE_MAP."""
+    """The explanation in a reply whose status is neither OK nor STALE_MAP.
+
+    Attributes:
+        text: For people; code must not depend on its wording.
+        lacks_body: The request refers to a value that the node no longer keeps (see `Slow`).
+    """
 
     text: str
+    lacks_body: bool = False
 
 
 @dataclass(frozen=True, slots=True)

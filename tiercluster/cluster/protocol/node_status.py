@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Annotated
 
 import cbor2
@@ -18,9 +19,15 @@ from tiercluster.errors import ProtocolError
 from .codec import decode_plain
 from .messages import Report
 
-CANNOT_VOTE = "cannot vote yet"  # begins the note of a node that is to get a vote
-AWAITS_DISK = "waiting for its disk"  # begins the reason of a node whose store does not open
 HANDOFF_STUCK_S = 10.0  # a healthy lease handoff ends well before this, even on a busy host
+
+
+class TierNote(StrEnum):
+    """A limitation of a tier that is still in service. The values appear in JSON and in metrics."""
+
+    NONE = ""
+    READ_ONLY = "read-only"
+    SHRUNK = "shrunk"  # its capacity was lowered, because there is no space for more
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +45,7 @@ class TierReport:
     hits: int = 0
     misses: int = 0
     breaker: str = ""  # closed, open, half_open
-    note: str = ""  # read-only, shrunk
+    note: TierNote = TierNote.NONE
     errors: int = 0  # recent I/O errors and corrupt reads
     latched: bool = False  # the tier has failed so often that it is no longer probed
     waiting_share: float | None = None
@@ -79,6 +86,7 @@ class NodeStatus:
     hears_quorum: bool = False
     voting: bool = False
     note: str = ""  # why it does not vote
+    cannot_vote_yet: bool = False  # it is to get a vote, and ``note`` says what prevents that
     is_log_stuck: bool = False  # its Raft worker hangs, waiting for the disk of its log
     other_voters: str = ""  # the voters according to Raft, if they have long differed from the map
     strangers: tuple[str, ...] = ()  # members at whose address another cluster has answered
@@ -87,6 +95,7 @@ class NodeStatus:
     # Its keys.
     serving: bool = False
     serving_reason: str = ""
+    awaits_disk: bool = False  # the cluster is stopped, and this node's store does not open
     is_in_minority: bool = False  # it has no lease, because too few grantors answer
     # For how long it has been refusing keys that it has gained; None if it serves all of its keys.
     handoff_s: float | None = None

@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, assert_never
 
-from tiercluster.cluster.protocol.messages import NO_BODY, PRIOR_S, Refusal, Reply, Status
+from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
     AccessDenied,
@@ -423,7 +423,8 @@ class Attempt:
         is_refused = status in _NOT_APPLIED or (
             status is Status.DEADLINE and is_remembered and bool(subcall.kept_ms)
         )
-        subcall.note_status(status, text)
+        lacks_body = isinstance(reply.fields, Refusal) and reply.fields.lacks_body
+        subcall.note_status(status, lacks_body=lacks_body)
         if subcall.repeats and status is not Status.OK:
             # The refusal of a repeated request does not prove that it was never applied:
             # 1. The owner applies our INCR, replicates it, and dies before it replies.
@@ -720,8 +721,8 @@ class Subcall:
     def set_horizon(self, horizon: float) -> None:
         self.horizon = horizon
 
-    def note_status(self, status: Status, text: str) -> None:
-        if self.large_bytes and not self.is_asking and text != NO_BODY:
+    def note_status(self, status: Status, *, lacks_body: bool) -> None:
+        if self.large_bytes and not self.is_asking and not lacks_body:
             self.body_at = self.node, self.rid
         if status is not Status.DEADLINE:  # the last of many retries is often late
             self.fenced_by = self.node if status is Status.FENCED else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Slowness, Status
+from tiercluster.cluster.protocol.node_status import TierNote
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.security import NodeKeys
@@ -252,6 +253,7 @@ class ServingChanged:
         is_in_minority: The shard may not serve, because too few of the nodes that grant its lease
             answer.
         handoff_s: For how long a lease handoff has been under way; None if there is none.
+        awaits_disk: As in `NodeStatus`.
     """
 
     serving: bool
@@ -259,6 +261,7 @@ class ServingChanged:
     map_version: int
     is_in_minority: bool = False
     handoff_s: float | None = None
+    awaits_disk: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +273,7 @@ class TierStats:
     capacity_bytes: int  # the limit in force now
     hits: int
     misses: int
-    note: str = ""  # read-only, shrunk
+    note: TierNote = TierNote.NONE
     errors: int = 0  # recent I/O errors and corrupt reads
     waiting_share: float | None = None  # of the last few seconds; only a disk keeps work waiting
 
@@ -322,9 +325,9 @@ class StoreClosed:
 
 @dataclass(frozen=True, slots=True)
 class ShardStopped:
-    """Reports that the shard thread has stopped, and why. No further report follows."""
+    """Reports that the shard thread has stopped. No further report follows."""
 
-    reason: str
+    error: str | None = None  # None after a clean stop
 
 
 ShardReport = (
@@ -418,6 +421,7 @@ class ConsensusReport:
         other_voters: As in `NodeStatus`.
         strangers: As in `NodeStatus`.
         is_log_stuck: As in `NodeStatus`.
+        cannot_vote_yet: As in `NodeStatus`.
     """
 
     leader: str | None
@@ -431,6 +435,7 @@ class ConsensusReport:
     other_voters: str = ""
     strangers: tuple[str, ...] = ()
     is_log_stuck: bool = False
+    cannot_vote_yet: bool = False
 
 
 @dataclass(frozen=True, slots=True)

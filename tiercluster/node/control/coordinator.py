@@ -194,6 +194,7 @@ class Coordinator:
             ready=self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
             serving=self._serving.serving,
             serving_reason=self._serving.reason,
+            awaits_disk=self._serving.awaits_disk,
             map=self._state.map,
             leader_status=self._consensus_report(),
             stats=self._stats,
@@ -211,14 +212,18 @@ class Coordinator:
         other clusters at members' addresses.
         """
         report = self._quorum.report(self.counters["digest_mismatches"])
-        note = (
-            self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle or report.note
-        )
+        obstacle = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
         latched = self._tiers.prober.latched
         strangers = self._identity.strangers
-        if note == report.note and not (latched or strangers):  # `replace` is slow
+        if not (obstacle or latched or strangers):  # `replace` is slow
             return report
-        return replace(report, note=note, latched=latched, strangers=strangers)
+        return replace(
+            report,
+            note=obstacle or report.note,
+            cannot_vote_yet=bool(obstacle),
+            latched=latched,
+            strangers=strangers,
+        )
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -293,8 +298,8 @@ class Coordinator:
             case StoreClosed():
                 self._turn = replace(self._turn, lost=event.losses)
                 self._actions += self._lifecycle.store_closed(event, self._quorum.has_quorum, now)
-            case ShardStopped(reason):
-                self._actions += self._lifecycle.shard_stopped(reason, now)
+            case ShardStopped(error):
+                self._actions += self._lifecycle.shard_stopped(error, now)
             case StopRequested():
                 self._log_last_copies()
                 self._lifecycle.is_signalled = True

@@ -35,7 +35,6 @@ from tiercluster.node.common.messages import (
 from tiercluster.node.common.proposals import AGAIN_S, Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
-    STOPPED,
     AdminState,
     Event,
     MapState,
@@ -45,6 +44,7 @@ from tiercluster.tiermap import (
     NodeState,
     NodeStopped,
     NodeStopping,
+    ReasonCode,
     Tier,
     TierMap,
     TierRef,
@@ -695,13 +695,14 @@ class Lifecycle:
         if self._stop_by is not None:
             self._stop_by = now + SILENT_SHARD_S
 
-    def shard_stopped(self, reason: str, now: float) -> list[Action]:
+    def shard_stopped(self, error: str | None, now: float) -> list[Action]:
         """Start the exit after the shard has ended.
 
         An end that was not ordered, or not clean, counts as a failure.
         """
         actions: list[Action] = []
-        if self._stop_by is None or reason != "stopped":
+        if self._stop_by is None or error is not None:
+            reason = "stopped" if error is None else error
             actions.append(log("critical", "shard_ended", reason=reason))
             self._stop_by = now
             self._counters["shard_failures"] += 1
@@ -795,5 +796,5 @@ def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
 def _is_loss(event: Event) -> bool:
     """Whether a member was marked DOWN, or restarted before its crash was noticed."""
     was_up = event.from_state == NodeState.UP
-    is_planned = event.reason == STOPPED or event.to_state == NodeState.LEFT
+    is_planned = event.reason_code is ReasonCode.STOPPED or event.to_state == NodeState.LEFT
     return was_up and not is_planned

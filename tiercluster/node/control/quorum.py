@@ -16,7 +16,6 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from tiercluster.cluster.protocol.node_status import CANNOT_VOTE
 from tiercluster.node.common.messages import ConsensusReport, SplitBrainDetected, SplitBrainLost
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import MapState, ResolveSplitBrain, TierMap, VoterReady
@@ -462,4 +461,4 @@ class NextVoters:
             return ""
         silent = ", ".join(m.id for m in tier_map.voters if m.id not in reached.voters)
         why = reached.problem or f"no Raft link between {change.raft} and {silent}"
-        return f"{CANNOT_VOTE}: {why}"
+        return f"cannot vote yet: {why}"

@@ -34,10 +34,8 @@ from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
-    STOPPED,
     AwaitDisks,
     Member,
-    NodeState,
     ResumeCluster,
     TierMap,
     process_of,
@@ -308,7 +306,7 @@ def _is_listed(me: Member | None, incarnation: str) -> bool:
 
 def _has_stopped(member: Member) -> bool:
     """Whether the member is DOWN after a clean stop, rather than a failure."""
-    return member.state is NodeState.DOWN and member.reason == STOPPED
+    return member.has_stopped_cleanly
 
 
 def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool:

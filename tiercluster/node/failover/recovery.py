@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
+from tiercluster.cluster.protocol.node_status import TierNote
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
@@ -312,11 +313,12 @@ class Recovery(Job):
 
     # --- status ---------------------------------------------------------------------------------
 
-    def note(self, place: int) -> str:
-        """Return the tier's condition for `status`: "read-only", "shrunk", or "" if normal."""
+    def note(self, place: int) -> TierNote:
+        """Return the tier's limitation, if any, for `status`."""
         if self._tier_health.tiers[place].is_read_only:
-            return "read-only"
-        return "shrunk" if self._sized[place].capacity < self._full[place] else ""
+            return TierNote.READ_ONLY
+        is_shrunk = self._sized[place].capacity < self._full[place]
+        return TierNote.SHRUNK if is_shrunk else TierNote.NONE
 
     def counters(self) -> Counters:
         return (

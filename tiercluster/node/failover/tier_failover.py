@@ -20,7 +20,6 @@ from tiercluster.node.common.messages import (
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import (
-    SLOW,
     TIERS,
     AdminState,
     Command,
@@ -246,7 +245,9 @@ class TierFailover:
             return None
         return self._failure_proposal(record, trip.report.kind, trip.report.evidence)
 
-    def _failure_proposal(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
+    def _failure_proposal(
+        self, record: TierRecord, reason: str, facts: Evidence, *, is_slow: bool = False
+    ) -> Proposal:
         """Build the proposal (`TierFailed`) that marks one of this node's tiers as failed.
 
         It applies to the generation of the tier that ``record`` describes.
@@ -258,6 +259,7 @@ class TierFailover:
             generation=record.generation,
             reason=brief(reason),
             evidence=facts,
+            is_slow=is_slow,
         )
         return Proposal(str(command.ref), ("failed", record.generation), command)
 
@@ -331,9 +333,9 @@ class TierFailover:
             return []
         if self.is_tripped(Tier.COLD) or self._member is None or not self._is_up(Tier.COLD):
             return []
-        reason = f"{SLOW}for several seconds, it was much slower than the disks of other nodes"
+        reason = "slow: for several seconds, it was much slower than the disks of other nodes"
         record = self._member.tier(Tier.COLD)
-        return [self._failure_proposal(record, reason, evidence_of_slowness(report))]
+        return [self._failure_proposal(record, reason, evidence_of_slowness(report), is_slow=True)]
 
     def _drain_proposals(self, member: Member) -> list[Proposal]:
         """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""

@@ -28,6 +28,7 @@ class NodeView:
     events: tuple[Event, ...] = ()  # the last committed changes, oldest first
     is_in_minority: bool = False
     handoff_s: float | None = None
+    awaits_disk: bool = False
     settings: NodeSettings = field(default_factory=NodeSettings)
 
     def beside(
@@ -42,7 +43,7 @@ class NodeView:
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
         serving = ServingChanged(
-            serves, reason, self.map.version, self.is_in_minority, self.handoff_s
+            serves, reason, self.map.version, self.is_in_minority, self.handoff_s, self.awaits_disk
         )
         own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
         return View(self.map, {**others, self.node: own}, unasked)

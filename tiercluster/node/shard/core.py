@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK, HANDOFF_STUCK_S
+from tiercluster.cluster.protocol.node_status import HANDOFF_STUCK_S
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -532,7 +532,8 @@ class ShardCore:
         me = self.view.me
         if self.view.map.is_stopped:
             if self.engine.startup.is_late:
-                return False, f"{AWAITS_DISK}, as {self._settings.cold_directory} does not open"
+                directory = self._settings.cold_directory
+                return False, f"waiting for its disk, as {directory} does not open"
             return False, self.view.map.why_stopped
         if self._gate.open and me is not None and not me.serves:
             what = "syncing: receiving the keys that it will own" if me.backfilling else "drained"
@@ -558,6 +559,7 @@ class ShardCore:
             *self.serving_state(now),
             map_version=self.view.version,
             is_in_minority=is_in_minority,
+            awaits_disk=self.view.map.is_stopped and self.engine.startup.is_late,
             handoff_s=self._ownership.handoff_s(now),
         )
 

@@ -23,7 +23,6 @@ from itertools import takewhile
 
 from tiercluster.cluster.protocol.messages import (
     MISS,
-    NO_BODY,
     NO_CLIENT,
     REPEATABLE_WRITES,
     WRITES,
@@ -133,7 +132,8 @@ class Requests:
             if request.slow:
                 origin.kept_until += request.slow.kept_ms / 1000
                 if (whole := self._with_body(request, request.slow)) is None:
-                    self._turn_down(origin, request, Status.RETRY, NO_BODY, now)
+                    text = "the value of the refused request is no longer kept"
+                    self._turn_down(origin, request, Status.RETRY, text, now, lacks_body=True)
                     return
                 request = whole
         if (
@@ -251,7 +251,14 @@ class Requests:
         self._replies.send(origin, known.status, known.fields, b"", now)
 
     def _turn_down(
-        self, origin: Origin, request: Request, status: Status, text: str, now: float
+        self,
+        origin: Origin,
+        request: Request,
+        status: Status,
+        text: str,
+        now: float,
+        *,
+        lacks_body: bool = False,
     ) -> None:
         """Refuse a data request."""
         # A refused write stays refused:
@@ -263,7 +270,7 @@ class Requests:
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text))
             self._remember(origin, request, answer, now)
             self._bodies.keep(request, now)
-        self._replies.refuse(origin, status, text, now)
+        self._replies.refuse(origin, status, text, now, lacks_body=lacks_body)
 
     # --- answers ----------------------------------------------------------------------------------
 
@@ -562,9 +569,11 @@ class Replies:
         identity = origin.identity
         self._outbox.append(FromItself(reply) if identity is _ITSELF else ToClient(identity, reply))
 
-    def refuse(self, origin: Origin, status: Status, text: str, now: float) -> None:
+    def refuse(
+        self, origin: Origin, status: Status, text: str, now: float, *, lacks_body: bool = False
+    ) -> None:
         """Send a refusal: STALE_MAP with the newer map, any other status with a text."""
-        fields = self.whole_map() if status is Status.STALE_MAP else Refusal(text)
+        fields = self.whole_map() if status is Status.STALE_MAP else Refusal(text, lacks_body)
         self.send(origin, status, fields, b"", now)
 
     def whole_map(self) -> MapUpdate:

@@ -154,15 +154,15 @@ class ShardWorker:
     # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        reason = "stopped"
+        failure = None
         try:
             self._turn_until_stopped()
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"
-            log.critical("shard worker ended", error=reason, exc_info=error)
+            failure = f"{type(error).__name__}: {error}"
+            log.critical("shard worker ended", error=failure, exc_info=error)
         finally:
             self._close()
-            self.tell_control(ShardStopped(reason))
+            self.tell_control(ShardStopped(failure))
 
     def _turn_until_stopped(self) -> None:
         core = self._core

@@ -313,7 +313,8 @@ def _is_same_tier(old: TierRecord | None, new: TierRecord) -> bool:
     #   2. Its reads fail too, and its breaker opens.
     #   3. DiskReadOnly is committed. The node finds the tier healthy since a newer version, takes
     #      that for a recovery, and uses it again.
-    return old is not None and replace(old, is_read_only=new.is_read_only) == new
+    # Nor does the wording of the reason count: `reason_code` says the same.
+    return old is not None and replace(old, is_read_only=new.is_read_only, reason=new.reason) == new
 
 
 def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:

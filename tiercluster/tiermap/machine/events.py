@@ -23,6 +23,7 @@ from tiercluster.tiermap.types import (
     MapState,
     Member,
     NodeState,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -72,7 +73,14 @@ def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Eve
             saved = after.stop.report_of(member)
             facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
             yield _event(
-                after, command, member.id, was, member.state, member.reason, evidence=facts
+                after,
+                command,
+                member.id,
+                was,
+                member.state,
+                member.reason,
+                code=member.reason_code,
+                evidence=facts,
             )
         if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
             yield _vote_event(after, command, old, member)
@@ -144,9 +152,21 @@ def placement_events(state: MapState, after: TierMap, command: Command) -> Itera
     ref = str(TierRef(was.id, Tier.COLD))
     shown = was.tier(Tier.COLD).state
     if isinstance(command, DiskUnplaced):
-        yield _event(after, command, ref, shown, shown, UNPLACED, evidence=command.evidence)
-    elif any((e.version, e.reason) == (was.unplaced_in, UNPLACED) for e in state.events):
-        yield _event(after, command, ref, shown, shown, PLACED)
+        yield _event(
+            after,
+            command,
+            ref,
+            shown,
+            shown,
+            UNPLACED,
+            code=ReasonCode.DISK_UNPLACED,
+            evidence=command.evidence,
+        )
+    elif any(
+        (e.version, e.reason_code) == (was.unplaced_in, ReasonCode.DISK_UNPLACED)
+        for e in state.events
+    ):
+        yield _event(after, command, ref, shown, shown, PLACED, code=ReasonCode.DISK_PLACED)
 
 
 def _tier_event(
@@ -156,7 +176,16 @@ def _tier_event(
     if isinstance(command, DiskReadOnly):
         why = new.why if new.is_read_only else "its disk takes writes again"
         return _event(after, command, ref, old.state, new.state, why)
-    return _event(after, command, ref, old.state, new.state, new.reason, evidence=new.evidence)
+    return _event(
+        after,
+        command,
+        ref,
+        old.state,
+        new.state,
+        new.reason,
+        code=new.reason_code,
+        evidence=new.evidence,
+    )
 
 
 def _event(
@@ -167,6 +196,7 @@ def _event(
     new: str,
     reason: str,
     *,
+    code: ReasonCode | None = None,
     evidence: Evidence = (),
 ) -> Event:
     return Event(
@@ -178,4 +208,5 @@ def _event(
         by=command.by,
         reason=reason,
         evidence=evidence,
+        reason_code=code,
     )

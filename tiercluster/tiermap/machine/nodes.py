@@ -32,12 +32,11 @@ from tiercluster.tiermap.commands import (
 from tiercluster.tiermap.types import (
     MAX_MEMBERS,
     NO_CHANGE,
-    REMOVED_BY_FORCE,
-    STOPPED,
     AdminState,
     Health,
     Member,
     NodeState,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -126,7 +125,10 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
     """
     if not command.expected and _joins_drained_machine(tier_map, member):
         why = f"{member.first_member} is drained"
-        out = tuple(replace(r, admin=AdminState.OUT, reason=why) for r in member.tiers)
+        out = tuple(
+            replace(r, admin=AdminState.OUT, reason=why, reason_code=ReasonCode.DRAINED)
+            for r in member.tiers
+        )
         member = replace(member, tiers=out)
     if not tier_map.cluster and not tier_map.members:
         founded = replace(
@@ -209,6 +211,7 @@ def _newcomer(command: NodeJoined) -> Member:
         weight=command.weight,
         incarnation=command.incarnation,
         reason="joined",
+        reason_code=ReasonCode.JOINED,
         host=command.host,
         zone=command.zone,
         declines_vote=command.declines_vote,
@@ -244,6 +247,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         disk_of=command.disk_of if keeps_cold else "",
         has_crashed=keeps_cold and command.has_crashed,
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
+        reason_code=ReasonCode.JOINED,
         tiers=tuple(r if keeps_all else _after_restart(r, keeps_cold) for r in member.tiers),
     )
 
@@ -277,7 +281,13 @@ def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
 
 
 def _healthy(record: TierRecord) -> TierRecord:
-    return replace(record, health=Health.UP, reason="its node restarted", evidence=())
+    return replace(
+        record,
+        health=Health.UP,
+        reason="its node restarted",
+        reason_code=ReasonCode.RESTARTED,
+        evidence=(),
+    )
 
 
 def _emptied(record: TierRecord) -> TierRecord:
@@ -296,7 +306,7 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is already {member.state}")
-    after = with_member(tier_map, taken_out(member, NodeState.DOWN, STOPPED))
+    after = with_member(tier_map, taken_out(member, NodeState.DOWN, ReasonCode.STOPPED, "stopped"))
     return node_stopped(with_stop(tier_map), command) if must_stop_first(after) else done(after)
 
 
@@ -312,9 +322,10 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
         return noop(f"{member.id} has already left")
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
-    removed = REMOVED_BY_FORCE if member.has_tier else "removed"
+    code = ReasonCode.REMOVED_BY_FORCE if member.has_tier else ReasonCode.REMOVED
+    removed = "removed while UP" if member.has_tier else "removed"
     reason = brief(f"{removed} by {command.by}" if command.by else removed)
-    after = with_member(tier_map, taken_out(member, NodeState.LEFT, reason))
+    after = with_member(tier_map, taken_out(member, NodeState.LEFT, code, reason))
     return done(
         replace(after, voter_change=NO_CHANGE) if _is_voter_change_blocked(after) else after
     )
@@ -340,6 +351,7 @@ def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
         unplaced_in=0,
         keeps_last_copies=False,
         reason=reason,
+        reason_code=ReasonCode.READMITTED,
         tiers=tiers,
     )
     return done(with_member(tier_map, back))

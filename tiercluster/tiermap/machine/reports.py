@@ -15,6 +15,7 @@ from tiercluster.tiermap.types import (
     MAX_GRANTORS,
     Member,
     NodeState,
+    ReasonCode,
     TierMap,
     brief,
     half_of,
@@ -203,7 +204,7 @@ def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
     by = member.unreachable_by
     others = len(grantors) - 1 if member.id in grantors else len(grantors)
     reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
-    return taken_out(member, NodeState.DOWN, brief(reason))
+    return taken_out(member, NodeState.DOWN, ReasonCode.UNREACHABLE, brief(reason))
 
 
 def without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:

@@ -21,11 +21,11 @@ from tiercluster.tiermap.commands import (
 )
 from tiercluster.tiermap.types import (
     NO_STOP,
-    STOPPED,
     AdminState,
     ClusterStop,
     Member,
     NodeState,
+    ReasonCode,
     Saved,
     Tier,
     TierMap,
@@ -150,8 +150,10 @@ def _at_resumption(member: Member) -> Member:
     """
     if member.state is NodeState.UP:
         return member
-    reason = "not back in time when the cluster started" if member.disk_of else member.reason
-    return taken_out(replace(member, disk_of=""), member.state, reason)
+    if not member.disk_of:
+        return taken_out(member, member.state, member.reason_code, member.reason)
+    reason = "not back in time when the cluster started"
+    return taken_out(replace(member, disk_of=""), member.state, ReasonCode.LATE, reason)
 
 
 def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
@@ -255,7 +257,9 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     earlier = {m.id: m for m in before.members}
     are_done = all(after.stop.report_of(m) for m in after.members if m.stopping)
     members = (
-        taken_out(m, NodeState.DOWN, STOPPED) if m.stopping and are_done else m
+        taken_out(m, NodeState.DOWN, ReasonCode.STOPPED, "stopped")
+        if m.stopping and are_done
+        else m
         for m in after.members
     )
     return replace(

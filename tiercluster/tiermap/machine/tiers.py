@@ -18,13 +18,12 @@ from tiercluster.tiermap.commands import (
     TierRecovering,
 )
 from tiercluster.tiermap.types import (
-    FORCED,
-    GIVEN_UP,
     TIERS,
     AdminState,
     Health,
     Member,
     NodeState,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -80,6 +79,7 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
         health=Health.DOWN,
         suspect=False,
         reason=command.reason,
+        reason_code=ReasonCode.SLOW if command.is_slow else ReasonCode.FAILED,
         evidence=command.evidence,
     )
 
@@ -95,7 +95,13 @@ def _suspected(
     """
     if record.suspect:
         return None
-    marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
+    marked = replace(
+        record,
+        suspect=True,
+        reason=reason,
+        reason_code=ReasonCode.SUSPECTED,
+        evidence=command.evidence,
+    )
     return with_record(tier_map, command.ref, marked)
 
 
@@ -112,6 +118,7 @@ def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
         record,
         health=Health.RECOVERING,
         reason="a probe succeeded",
+        reason_code=ReasonCode.PROBED,
         evidence=command.evidence,
     )
     return done(with_record(tier_map, command.ref, probed))
@@ -138,6 +145,7 @@ def _recovered(record: TierRecord, command: TierRecovered, *, keep: bool) -> Tie
         suspect=False,
         generation=record.generation + (0 if keep else 1),
         reason="probes succeeded" + (", its data is kept" if keep else ""),
+        reason_code=ReasonCode.RECOVERED,
         evidence=command.evidence,
     )
 
@@ -214,7 +222,11 @@ def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
     If the member has no usable tier left, it also gives up its keys at once.
     """
     forced = [record for record in member.tiers if record.tier in tiers and record.is_forced]
-    changed = with_records(member, *(replace(record, reason=GIVEN_UP) for record in forced))
+    reason = "drain forced; no other node takes what is left"
+    given_up = [
+        replace(record, reason=reason, reason_code=ReasonCode.DRAIN_GIVEN_UP) for record in forced
+    ]
+    changed = with_records(member, *given_up)
     if forced and changed.is_going:
         return replace(changed, handed_over=True)  # entries that only this node has are lost
     return changed
@@ -237,19 +249,22 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
     """Mark one tier DRAINING, or as already drained (OUT) if its node is not running."""
-    if record.admin is AdminState.DRAINING and command.force and record.reason != GIVEN_UP:
-        return replace(record, reason=FORCED)
+    was_forced = record.reason_code in (ReasonCode.DRAIN_FORCED, ReasonCode.DRAIN_GIVEN_UP)
+    if record.admin is AdminState.DRAINING and command.force and not was_forced:
+        return replace(record, reason="drain forced", reason_code=ReasonCode.DRAIN_FORCED)
     if record.admin is not AdminState.IN:
         return record
     # DRAINED tells an operator that the disk may be pulled. A tier that has failed is still open
     # and probed by its node, so it too waits until that node has closed it and proposed Drained.
     if member.state is NodeState.UP:
         admin = AdminState.DRAINING
-        reason = FORCED if command.force else "drain requested"
+        reason = "drain forced" if command.force else "drain requested"
+        code = ReasonCode.DRAIN_FORCED if command.force else ReasonCode.DRAIN_REQUESTED
     else:
         admin = AdminState.OUT
         reason = "drain requested; nothing there could be read"
-    return replace(record, admin=admin, reason=reason, evidence=())
+        code = ReasonCode.DRAINED
+    return replace(record, admin=admin, reason=reason, reason_code=code, evidence=())
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:
@@ -271,7 +286,13 @@ def _drained(record: TierRecord, command: Drained) -> TierRecord:
     """Mark one tier OUT if it is still DRAINING."""
     if record.admin is not AdminState.DRAINING:
         return record
-    return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
+    return replace(
+        record,
+        admin=AdminState.OUT,
+        reason="drained",
+        reason_code=ReasonCode.DRAINED,
+        evidence=command.evidence,
+    )
 
 
 def restore(tier_map: TierMap, command: Restore) -> Verdict:
@@ -317,6 +338,7 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
         generation=generation,
         suspect=record.suspect and health is Health.UP,
         reason="restore requested",
+        reason_code=ReasonCode.RESTORED,
         evidence=(),
     )
 

@@ -16,6 +16,7 @@ from tiercluster.tiermap.types import (
     Member,
     NodeState,
     OutcomeCode,
+    ReasonCode,
     TierMap,
     TierRecord,
     TierRef,
@@ -147,15 +148,29 @@ def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
     return with_member(tier_map, with_records(member, record)) if member else tier_map
 
 
-def taken_out(member: Member, state: NodeState, reason: str) -> Member:
+def taken_out(member: Member, state: NodeState, code: ReasonCode | None, reason: str) -> Member:
     """Mark the member DOWN or LEFT.
 
     Its draining tiers count as drained, because nothing can be moved off them any more.
     """
     records = (
-        replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
+        replace(
+            r,
+            admin=AdminState.OUT,
+            reason=f"drained when its node went {state}",
+            reason_code=ReasonCode.DRAINED,
+            evidence=(),
+        )
         for r in member.tiers
         if r.admin is AdminState.DRAINING
     )
-    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=(), stopping=False)
+    out = replace(
+        member,
+        state=state,
+        reason=reason,
+        reason_code=code,
+        unreachable_by=(),
+        lost_by=(),
+        stopping=False,
+    )
     return with_records(out, *records)

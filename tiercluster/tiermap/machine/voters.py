@@ -35,6 +35,7 @@ from tiercluster.tiermap.types import (
     Member,
     NodeState,
     OutcomeCode,
+    ReasonCode,
     TierMap,
     VoterChange,
     brief,
@@ -263,7 +264,9 @@ def _abandoned(member: Member, why: str) -> Member:
     part may hold outdated entries.
     """
     member = replace(member, disk_of="")
-    return taken_out(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
+    if member.state is not NodeState.UP:
+        return member
+    return taken_out(member, NodeState.DOWN, ReasonCode.ABANDONED, why)
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:

@@ -14,6 +14,7 @@ from tests.integration.cli.conftest import Run
 from tests.integration.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tiercluster.cli.admin import doctor
 from tiercluster.cli.run.machine import RECORD
+from tiercluster.cluster.protocol.node_status import TierNote
 from tiercluster.common.ports import reserved_ports
 from tiercluster.tiermap import Drain, Event, Tier
 
@@ -39,8 +40,8 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         "digest": {"n3": {"digest": "other"}},
         "mismatches": {"n2": {"digest_mismatches": 3}},
         "not serving": {"n3": {"serving": False, "serving_reason": "no lease"}},
-        "shrunk": {"n3": cold(note="shrunk", capacity_bytes=5 * 2**20)},
-        "read-only": {"n3": cold(note="read-only")},
+        "shrunk": {"n3": cold(note=TierNote.SHRUNK, capacity_bytes=5 * 2**20)},
+        "read-only": {"n3": cold(note=TierNote.READ_ONLY)},
         "tripped": {"n3": cold(breaker="open")},
         "latched": {"n3": cold(latched=True)},
         "sick voter": {"n3": {"voting": False, "note": "cannot write raft/journal: No space"}},

@@ -15,7 +15,7 @@ from tests.integration.cli.staged import UNREACHABLE, StagedCluster, drained, st
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.exit_codes import Stop
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.tiermap import Drain, Member, NodeState, Tier
+from tiercluster.tiermap import Drain, Member, NodeState, ReasonCode, Tier
 from tiercluster.tiermap.types import ClusterStop, VoterChange
 
 NOW = ("--wait", "--timeout", "0")
@@ -91,7 +91,9 @@ def test_missing_copies_in_the_map_are_awaited(
 def test_a_stopped_cluster_is_one_reason_and_not_one_for_each_node(
     run: Run, cluster: StagedCluster, wait: tuple[str, ...]
 ) -> None:
-    change(cluster, state=NodeState.DOWN, reason="stopped", disk_of="i")
+    change(
+        cluster, state=NodeState.DOWN, reason="stopped", reason_code=ReasonCode.STOPPED, disk_of="i"
+    )
     cluster.state = replace(cluster.state, map=replace(cluster.map, stop=ClusterStop(1)))
     cluster.said = {"n1": {"serving": False, "serving_reason": cluster.map.why_stopped}}
     ran = run("status", *wait)
@@ -382,7 +384,7 @@ def test_a_healthy_change_of_the_voters_is_not_described_as_a_failure(
     run: Run, cluster: StagedCluster
 ) -> None:
     place(cluster, "abc", 1, voter_change=VoterChange(5, "n2", "n2:2", is_automatic=True))
-    cluster.said = {"n2": {"note": "cannot vote yet: no Raft link"}}
+    cluster.said = {"n2": {"note": "cannot vote yet: no Raft link", "cannot_vote_yet": True}}
     assert "more voters are being added" in run("status", *NOW).err
     place(cluster, "abc", 1, voter_change=VoterChange(), voters_since=cluster.map.version)
     cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}

@@ -10,7 +10,6 @@ import pytest
 from tiercluster.cluster.net.window import MAX_BYTES, MIN_BYTES, Window
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
-    NO_BODY,
     Kind,
     Mode,
     Refusal,
@@ -56,9 +55,11 @@ class World:
                 self.link.pulse.progressed(self.now)
             self.session.pump(self.now)
 
-    def answer(self, status: Status, text: str = "", at: int = -1) -> None:
+    def answer(
+        self, status: Status, text: str = "", at: int = -1, *, lacks_body: bool = False
+    ) -> None:
         asked = self.asked[at]
-        fields = Stored((7,)) if status is Status.OK else Refusal(text)
+        fields = Stored((7,)) if status is Status.OK else Refusal(text, lacks_body)
         reply = Reply(asked.kind, asked.rid, 5, int(self.now * 1000), status, fields)
         self.link.arrive(encode_reply(reply))
         self.session.pump(self.now)
@@ -135,7 +136,7 @@ def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
     for _ in range(20):
         world.passes(2.0, is_moving=True)
         world.answer(Status.DEADLINE)
-        world.answer(Status.RETRY, NO_BODY)
+        world.answer(Status.RETRY, lacks_body=True)
     assert write.error is not None
     assert 1 < sum(bool(one.body) for one in world.asked) <= MAX_RESTARTS + 2
 

@@ -11,7 +11,7 @@ from tiercluster.node.common.messages import (
     may_wait,
 )
 from tiercluster.node.control.failure_detector import LOST
-from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
+from tiercluster.tiermap import NodeState, ReasonCode, ReportUnreachable
 
 
 def heard(world: World, *, leaving: bool) -> PingReceived:
@@ -26,7 +26,7 @@ def test_a_member_that_says_goodbye_is_down_at_once() -> None:
     world.run(0.1)
     member = world.state.map.member("n2")
     assert member is not None
-    assert (member.state, member.reason) == (NodeState.DOWN, STOPPED)
+    assert (member.state, member.reason_code) == (NodeState.DOWN, ReasonCode.STOPPED)
 
 
 def test_only_routine_reports_let_the_control_worker_sleep() -> None:

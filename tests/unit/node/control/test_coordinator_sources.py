@@ -256,7 +256,7 @@ def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     assert world.of(StopServing)
     world.run(0.2)
     assert not world.of(NodeStopped)
-    world.tell(ShardStopped("stopped"))
+    world.tell(ShardStopped())
     world.run(0.1)
     assert world.of(NodeStopped)
     assert [f.ok for f in world.of(Finish)] == [True]
@@ -281,7 +281,7 @@ def test_a_stop_finishes_without_a_quorum() -> None:
     world.commits = False
     world.tell(StopRequested())
     world.run(ELECTION_S + 0.1)
-    world.tell(ShardStopped("stopped"))
+    world.tell(ShardStopped())
     world.run(0.9)
     assert not world.of(Finish)
     world.run(0.3)

@@ -124,7 +124,7 @@ def refusal_of(world: World) -> str:
         return ""
     assert not world.of(Withhold)[-1].ready, "it must stop serving at once"
     world.run(6)
-    world.tell(ShardStopped("stopped"))
+    world.tell(ShardStopped())
     world.run(2)
     (finish,) = world.of(Finish)
     return finish.refusal

@@ -30,7 +30,7 @@ class Process:
 
     def finish(self) -> Finish:
         self._lifecycle.hand_over(TierMap(), False, 0.0, 2.0)
-        self._lifecycle.shard_stopped("stopped", 2.0)
+        self._lifecycle.shard_stopped(None, 2.0)
         finish = self._lifecycle.finish(2.0)[-1]
         assert isinstance(finish, Finish)
         return finish

@@ -10,10 +10,10 @@ from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
 from tiercluster.node.control.lifecycle import LATELY_S, READY_TIMEOUT_S, hold_down_s, losses_of
 from tiercluster.tiermap import (
-    STOPPED,
     ChangeVoters,
     Event,
     NodeJoined,
+    ReasonCode,
     RemoveNode,
     ReportUnreachable,
 )
@@ -23,10 +23,13 @@ NOW, MAX_S = 1000.0, 20.0
 
 
 def event(
-    ago_s: float = 0.0, node: str = "n1", change: str = "UP DOWN", reason: str = "unreachable"
+    ago_s: float = 0.0,
+    node: str = "n1",
+    change: str = "UP DOWN",
+    code: ReasonCode = ReasonCode.UNREACHABLE,
 ) -> Event:
     before, after = change.split()
-    return Event(1, NOW - ago_s, node, before, after, "n2", reason)
+    return Event(1, NOW - ago_s, node, before, after, "n2", "", reason_code=code)
 
 
 def test_the_rejoin_wait_doubles_from_the_third_loss_up_to_its_limit() -> None:
@@ -42,7 +45,7 @@ def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) 
 @pytest.mark.parametrize(
     "other",
     [
-        event(reason=STOPPED),
+        event(code=ReasonCode.STOPPED),
         event(change="UP LEFT"),
         event(change="DOWN UP"),
         event(node="n2"),
@@ -94,7 +97,7 @@ def test_a_non_voter_ends_with_an_error_only_if_it_was_removed(is_removed: bool)
         world.commit(RemoveNode(id="remove", by="op", node="n1", force=True))
     else:
         world.tell(StopRequested())
-    world.tell(ShardStopped("stopped"))
+    world.tell(ShardStopped())
     world.run(2)
     (finish,) = world.of(Finish)
     assert ("`tiercluster node restore n1`" in finish.refusal) is is_removed

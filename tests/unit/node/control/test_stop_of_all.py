@@ -198,7 +198,7 @@ def test_a_node_keeps_its_vote_until_the_others_have_saved() -> None:
         world.commit(command(NodeSaved, node, entries=1, lost=0))
     world.run(1.1)
     assert world.of(Dismiss)
-    world.tell(ShardStopped("stopped"))
+    world.tell(ShardStopped())
     assert world.of(Finish) == [Finish(True)]
 
 

@@ -10,7 +10,6 @@ from tests.unit.node.control.coordinator_world import World, join
 from tiercluster.cluster.protocol.messages import Slowness
 from tiercluster.node.common.messages import ShardStats, SlowDiskReport, TierStats
 from tiercluster.tiermap import (
-    SLOW,
     Drain,
     Health,
     MapState,
@@ -54,7 +53,8 @@ def slow_command(state: MapState, node: str, number: int = 1) -> TierFailed:
         by=node,
         ref=TierRef(node, Tier.COLD),
         generation=generation,
-        reason=f"{SLOW}for several seconds",
+        reason="slow: for several seconds",
+        is_slow=True,
     )
 
 

@@ -20,7 +20,7 @@ from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S, DiskSpeed,
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, ColdQueue, ColdResult, Finish
 from tiercluster.node.store.slow_disk import MAX_PAUSE_S, RETEST_S, SUSTAIN_S, SlowDisk
-from tiercluster.tiermap import SLOW, AdminState, Health, MapState, Member, Tier, TierMap
+from tiercluster.tiermap import AdminState, Health, MapState, Member, ReasonCode, Tier, TierMap
 
 STEP_S = 0.25
 FAST = Slowness(writing=0.1, reading=0.1)
@@ -87,7 +87,7 @@ class Node:
         self.change_member(node, tiers=(hot, warm, replace(cold, **changes)))
 
     def take_out(self) -> None:
-        self.change_disk("n1", health=Health.DOWN, reason=SLOW)
+        self.change_disk("n1", health=Health.DOWN, reason_code=ReasonCode.SLOW)
 
     # --- in place of the cold queue and of the requests to peers ----------------------------------
 

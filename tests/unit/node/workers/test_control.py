@@ -84,7 +84,7 @@ class Bench:
             return False
         self.orders.append(order)
         if isinstance(order, StopServing):
-            self.tell(ShardStopped("stopped"))
+            self.tell(ShardStopped())
         return True
 
     def propose(self, frame: bytes) -> bool:

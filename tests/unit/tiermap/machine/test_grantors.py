@@ -10,7 +10,6 @@ import pytest
 from tests.harness.joins import joined
 from tiercluster.tiermap import (
     ON_ETCD,
-    SLOW,
     MapState,
     Member,
     NodeState,
@@ -80,12 +79,15 @@ def test_each_member_of_a_report_is_judged_by_itself() -> None:
     assert [m.id for m in members if m.unreachable_by] == ["n004"]
 
 
-@pytest.mark.parametrize("reason", ["io_error", f"{SLOW}p95"])
-def test_the_disks_of_one_host_may_all_fail_and_then_no_other(reason: str) -> None:
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_the_disks_of_one_host_may_all_fail_and_then_no_other(is_slow: bool) -> None:
     state = cluster("abc" + "a" * 7)
     for node in on(state, "a") + on(state, "b"):
         ref = TierRef(node, Tier.COLD)
-        state = apply(state, TierFailed(id=node, by=node, ref=ref, generation=1, reason=reason))
+        state = apply(
+            state,
+            TierFailed(id=node, by=node, ref=ref, generation=1, reason="sick", is_slow=is_slow),
+        )
     codes = [outcome.code for outcome in state.outcomes]
     assert codes == [OutcomeCode.DONE] * 8 + [OutcomeCode.REFUSED]
 

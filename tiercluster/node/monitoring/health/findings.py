@@ -18,10 +18,9 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.last_copies import costly_values
 from tiercluster.cluster.protocol.node_status import (
-    AWAITS_DISK,
-    CANNOT_VOTE,
     HANDOFF_STUCK_S,
     NodeStatus,
+    TierNote,
     TierReport,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -32,6 +31,7 @@ from tiercluster.tiermap import (
     AdminState,
     Member,
     NodeState,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -355,8 +355,11 @@ _HOLD_ON = "wait before you stop or drain anything else"
 
 def _of_stop(view: View) -> Finding:
     """Build the health report for a stopped cluster, which says what its restart is waiting for."""
-    reasons = {node: status.serving_reason for node, status in view.statuses.items()}
-    disks = [f"{node} is {why}" for node, why in reasons.items() if why.startswith(AWAITS_DISK)]
+    disks = [
+        f"{node} is {status.serving_reason}"
+        for node, status in view.statuses.items()
+        if status.awaits_disk
+    ]
     needs = [] if view.has_quorum else ["it needs a quorum to start"]
     advice = (
         "start all nodes. Once half of those with data are back, the cluster starts without "
@@ -482,8 +485,8 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
     if candidates or growth.unfinished_since(tier_map):
         # The candidate that is being tested reports obstacles briefly even if all is well.
         tried = (m.id for m in candidates if m.id != tier_map.voter_change.learner)
-        notes = ((node, view.statuses.get(node, NodeStatus()).note) for node in tried)
-        stuck = [f"{node} {note}" for node, note in notes if note.startswith(CANNOT_VOTE)]
+        statuses = ((node, view.statuses.get(node, NodeStatus())) for node in tried)
+        stuck = [f"{node} {status.note}" for node, status in statuses if status.cannot_vote_yet]
         text += f"; {stuck[0]}" if stuck else "; more voters are being added"
         advice = (
             "if this persists, open the nodes' Raft ports to each other, or keep a node from "
@@ -682,7 +685,7 @@ def _of_small_disk(view: View, member: Member) -> Iterator[Finding]:
     together, so that a value has all its copies or none.
     """
     own = view.statuses.get(member.id)
-    is_said = view.tier(member.id, Tier.COLD).note == "shrunk"
+    is_said = view.tier(member.id, Tier.COLD).note is TierNote.SHRUNK
     if own is None or view.map.copies == 1 or is_said or not _has_disk(view, member):
         return
     need_bytes = max(_need_bytes(own, other) for other in view.statuses.values())
@@ -753,7 +756,7 @@ def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
 
 def _has_disk(view: View, member: Member) -> bool:
     report = view.tier(member.id, Tier.COLD)
-    return has_working_disk(member) and not (report.is_tripped or report.note == "read-only")
+    return has_working_disk(member) and not (report.is_tripped or report.note is TierNote.READ_ONLY)
 
 
 def _progress(view: View, node: str) -> str:
@@ -846,7 +849,7 @@ def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
     if report.is_slow:
         text = f"{ref} is UP, but its disk is slow: calls keep waiting although it gets little done"
         yield Finding(FindingKind.TIER_SLOW, ref, text, _SLOW_DISK)
-    if report.note == "shrunk":
+    if report.note is TierNote.SHRUNK:
         size = short_size(report.capacity_bytes)
         text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
         yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
@@ -855,17 +858,19 @@ def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
 def _is_read_only(record: TierRecord, report: TierReport) -> bool:
     """Return whether the map or the node calls the tier read-only, and it has no worse failure."""
     is_read = record.is_readable and not (record.suspect or report.is_tripped)
-    return is_read and (record.is_read_only or report.note == "read-only")
+    return is_read and (record.is_read_only or report.note is TierNote.READ_ONLY)
 
 
 def _failure_kind(record: TierRecord) -> str:
     """Return the kind of a tier's failure, such as ``no_space``.
 
-    It is taken from the details that the tier's circuit breaker has recorded, or else from the
-    start of the message of a failed probe or a slow tier.
+    The evidence has the value of a `FailureKind`: under ``kind`` if the tier's circuit breaker has
+    opened, or at the start of ``probe`` if a probe has failed. The result is empty without either.
     """
+    if record.reason_code is ReasonCode.SLOW:
+        return "slow"
     evidence = dict(record.evidence)
-    return str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
+    return str(evidence.get("kind") or evidence.get("probe") or "").partition(":")[0]
 
 
 def _cause(record: TierRecord) -> _Cause:

@@ -20,8 +20,8 @@ from tiercluster.common.addresses import is_name
 from tiercluster.node.common.invariants import require
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.tiermap import STOPPED, Member, NodeState
-from tiercluster.tiermap.types import REMOVED_BY_FORCE, process_of
+from tiercluster.tiermap import Member, NodeState, ReasonCode
+from tiercluster.tiermap.types import process_of
 
 from .timeout_multiplier import MAX_MULTIPLIER
 
@@ -155,7 +155,8 @@ class Grants:
         return [
             m
             for m in members
-            if m.state is NodeState.UP or (is_first and m.reason.startswith(REMOVED_BY_FORCE))
+            if m.state is NodeState.UP
+            or (is_first and m.reason_code is ReasonCode.REMOVED_BY_FORCE)
             if m.id != view.node or (m.process == view.predecessor and len(view.grantors) > 1)
         ]
 
@@ -175,7 +176,7 @@ class Grants:
         if member is None or not member.incarnation:
             return False
         if member.process == process[1]:
-            return member.state is NodeState.DOWN and member.reason == STOPPED
+            return member.has_stopped_cleanly
         # The next process could bind the port, so this one has exited. That does not follow for a
         # host name, which may now point to another machine.
         return member.address == holder.address and not is_name(holder.address)

@@ -58,7 +58,7 @@ from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
+from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap
 
 from .backfill import Backfill
 from .check import Checks
@@ -662,7 +662,7 @@ def _has_stopped(member: Member) -> bool:
         return False  # it was drained
     if member.state is NodeState.UP:
         return member.handed_over
-    return member.state is NodeState.DOWN and member.reason == STOPPED
+    return member.has_stopped_cleanly
 
 
 def _is_draining(member: Member) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK, TierReport
+from tiercluster.cluster.protocol.node_status import TierNote, TierReport
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, awaited, findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
@@ -17,6 +17,7 @@ from tiercluster.tiermap import (
     Health,
     Member,
     NodeState,
+    ReasonCode,
     Tier,
     TierMap,
     TierRecord,
@@ -121,7 +122,11 @@ CASES: list[tuple[View, str, bool]] = [
     ),
     (view(cold(suspect=True)), "tier_failing n2/cold", True),
     (view(says={"tiers": TRIPPED}), "tier_failing n2/cold", True),
-    (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
+    (
+        view(says={"tiers": (TierReport("cold", note=TierNote.SHRUNK),)}),
+        "tier_limited n2/cold",
+        False,
+    ),
     (view(says={"tiers": (TierReport("cold", errors=3),)}), "tier_errors n2/cold", False),
     (view(says={"tiers": (TierReport("cold", errors=2),)}), "", False),
     (view(says={"tiers": (TierReport("cold", is_slow=True),)}), "tier_slow n2/cold", False),
@@ -146,11 +151,17 @@ CASES: list[tuple[View, str, bool]] = [
         False,
     ),
     (
-        view(UNPLACED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note="read-only"),)}),
+        view(
+            UNPLACED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note=TierNote.READ_ONLY),)}
+        ),
         "tier_failing n2/cold, unplaced n2/cold",
         False,
     ),
-    (view(says={"tiers": (TierReport("cold", note="read-only"),)}), "tier_failing n2/cold", True),
+    (
+        view(says={"tiers": (TierReport("cold", note=TierNote.READ_ONLY),)}),
+        "tier_failing n2/cold",
+        True,
+    ),
     (view(cold(is_read_only=True)), "tier_failing n2/cold", True),
     (view(cold(is_read_only=True, health=Health.DOWN)), "tier_down n2/cold", True),
     (
@@ -243,7 +254,7 @@ def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> Non
     [
         ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
         ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
-        ({"reason": "slow: for several seconds"}, "much slower than its peers"),
+        ({"reason": "reworded", "reason_code": ReasonCode.SLOW}, "much slower than its peers"),
         ({"reason": "a deadline was missed"}, "a deadline was missed"),
     ],
 )
@@ -279,7 +290,7 @@ def test_a_repair_of_next_to_nothing_has_no_time_and_no_speed() -> None:
 
 
 def test_a_start_that_waits_for_a_disk_names_it() -> None:
-    says = {"serving_reason": f"{AWAITS_DISK}, as /cold does not open"}
+    says = {"serving_reason": "waiting for its disk, as /cold does not open", "awaits_disk": True}
     awaited_member = {"disk_of": "i", "state": NodeState.DOWN}
     [stopped] = findings(view(awaited_member, says, stop=ClusterStop(8)))
     assert "n2 is waiting for its disk, as /cold" in stopped.text

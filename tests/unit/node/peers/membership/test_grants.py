@@ -9,8 +9,7 @@ import pytest
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.peers.membership.grants import ETCD_BLIND_S, Grants
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.tiermap import STOPPED, MapState, Member, NodeState, TierMap
-from tiercluster.tiermap.types import REMOVED_BY_FORCE
+from tiercluster.tiermap import MapState, Member, NodeState, ReasonCode, TierMap
 
 N1, N2, N3 = (Member(f"n{i}", f"10.0.0.{i}:1", "r:1", incarnation=f"n{i}#1") for i in (1, 2, 3))
 NON_VOTER = Member("n4", "10.0.0.4:1", incarnation="n4#1")
@@ -69,7 +68,7 @@ def test_a_members_newer_map_counts_only_once_the_grantor_has_it() -> None:
     [
         (NON_VOTER.address, DOWN, True),
         (NON_VOTER.address, replace(NON_VOTER, state=NodeState.LEFT), True),
-        (NON_VOTER.address, replace(DOWN, reason=STOPPED), False),
+        (NON_VOTER.address, replace(DOWN, reason_code=ReasonCode.STOPPED), False),
         (NON_VOTER.address, replace(NON_VOTER, incarnation="next#1"), False),
         ("10.0.0.9:1", replace(NON_VOTER, incarnation="next#1"), True),
         ("n4.cache:1", replace(NON_VOTER, address="n4.cache:1", incarnation="next#1"), True),
@@ -131,12 +130,14 @@ def test_a_process_ousted_just_before_the_grantors_change_may_have_the_grants_of
     assert grantor.confirms(changed_at + ETCD_BLIND_S)
 
 
-@pytest.mark.parametrize(("reason", "waits"), [("removed", False), (REMOVED_BY_FORCE, True)])
+@pytest.mark.parametrize(
+    ("code", "waits"), [(ReasonCode.REMOVED, False), (ReasonCode.REMOVED_BY_FORCE, True)]
+)
 def test_a_new_process_waits_only_for_members_that_were_removed_while_they_served(
-    reason: str, waits: bool
+    code: ReasonCode, waits: bool
 ) -> None:
     grantor = Grantor()
-    grantor.use(1.0, N1, N2, N3, replace(NON_VOTER, state=NodeState.LEFT, reason=reason))
+    grantor.use(1.0, N1, N2, N3, replace(NON_VOTER, state=NodeState.LEFT, reason_code=code))
     assert grantor.confirms(1.0) is not waits
 
 

@@ -31,7 +31,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.versions import REMEMBERED_S
 from tiercluster.node.usage.census import Census
-from tiercluster.tiermap import STOPPED, NodeState, Tier
+from tiercluster.tiermap import NodeState, ReasonCode, Tier
 from tiercluster.values.keys import namespaced_key
 
 LARGE, SMALL = 70_000, 600  # too large for memory; many in a block
@@ -54,7 +54,7 @@ class Returning(Cluster):
     def stop(self) -> None:
         shard = self["n1"].shard
         shard.begin_stop(self.now, 5.0)
-        self.change("n1", state=NodeState.DOWN, reason=STOPPED, backfilling=False)
+        self.change("n1", state=NodeState.DOWN, reason_code=ReasonCode.STOPPED, backfilling=False)
         while not shard.shutdown.is_over:
             self.tick(0.01)
 

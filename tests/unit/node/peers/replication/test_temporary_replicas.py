@@ -6,13 +6,16 @@ from dataclasses import replace
 
 from tests.unit.node.maps import down, map_of
 from tiercluster.node.peers.replication.receiver import TemporaryReplicas
-from tiercluster.tiermap import STOPPED, Member
+from tiercluster.tiermap import Member, ReasonCode
 
 N1, N2, N3, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}") for i in (1, 2, 3, 4))
 
 
 def test_a_slot_that_comes_from_another_temporary_replica_is_backfilled_at_once() -> None:
-    temporary_replicas, stopped = TemporaryReplicas("n1"), replace(down(N2, 2), reason=STOPPED)
+    temporary_replicas, stopped = (
+        TemporaryReplicas("n1"),
+        replace(down(N2, 2), reason_code=ReasonCode.STOPPED),
+    )
     out_of_sync = map_of(2, replace(N1, out_of_sync=("n4",)), stopped, N3, N4)
     in_sync = map_of(3, N1, stopped, N3, N4)
     temporary_replicas.use_map(out_of_sync, 0.0)
