@@ -20,13 +20,22 @@ SYNONYMS = {
     "band": "priority (class|classes)",
 }
 
+MAX_POSITIONAL_ARGUMENTS = 6
+HOT_PATH = "# Hot path:"  # begins a comment that exempts the statement below it from that limit
+
 _BETWEEN_WORDS = r"""[\s#"-]+"""  # also a line break within a comment or a string
 _STARTS_WITH_PARAMETER = re.compile(r"``\w+``((,| and) ``\w+``)*:")
 
 
 def findings(source: str) -> Iterator[tuple[int, str]]:
     """Yield the line and the advice for each violation in a module."""
-    for node in ast.walk(ast.parse(source)):
+    module = ast.parse(source)
+    for call in calls_outside_hot_paths(module, source.split("\n")):
+        if len(call.args) > MAX_POSITIONAL_ARGUMENTS:
+            advice = f"pass at most {MAX_POSITIONAL_ARGUMENTS} arguments by position"
+            yield call.lineno, f"{advice}, and the others by keyword"
+
+    for node in ast.walk(module):
         match node:
             case ast.Assign() if is_packed(node):
                 yield node.lineno, "write one assignment a line"
@@ -37,6 +46,32 @@ def findings(source: str) -> Iterator[tuple[int, str]]:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 if _STARTS_WITH_PARAMETER.match(ast.get_docstring(node) or ""):
                     yield node.lineno, "begin the docstring with a summary"
+
+
+def calls_outside_hot_paths(
+    node: ast.AST, lines: list[str], *, is_exempt: bool = False
+) -> Iterator[ast.Call]:
+    """Yield the calls in a syntax tree, except those in a statement that is marked as a hot path.
+
+    The mark does not extend to nested statements, such as the body of a loop or of a function.
+    """
+    if isinstance(node, ast.stmt):
+        is_exempt = is_marked_as_hot_path(node, lines)
+    if isinstance(node, ast.Call) and not is_exempt:
+        yield node
+    for child in ast.iter_child_nodes(node):
+        yield from calls_outside_hot_paths(child, lines, is_exempt=is_exempt)
+
+
+def is_marked_as_hot_path(statement: ast.stmt, lines: list[str]) -> bool:
+    """Return whether a line of the comment directly above a statement begins with `HOT_PATH`."""
+    for index in reversed(range(statement.lineno - 1)):
+        line = lines[index].strip()
+        if line.startswith(HOT_PATH):
+            return True
+        if not line.startswith("#"):
+            break
+    return False
 
 
 def is_packed(node: ast.Assign) -> bool:

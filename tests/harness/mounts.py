@@ -35,7 +35,7 @@ def own_mounts() -> None:
 def mount_tmpfs(where: Path, size: str) -> None:
     own_mounts()
     where.mkdir(parents=True, exist_ok=True)
-    _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(where))
+    _run("mount", "--types=tmpfs", f"--options=size={size}", "tmpfs", str(where))
 
 
 def fill(directory: Path) -> Path:

@@ -67,7 +67,16 @@ def blocks_of(page: Path) -> list[Block]:
         language = "python" if found["language"] is None else found["language"]
         line = text.count("\n", 0, found.start("code"))
         opens_section = "\n#" in text[end : found.start()]
-        blocks.append(Block(page, line, language, found["code"], note, detail, opens_section))
+        block = Block(
+            page=page,
+            line=line,
+            language=language,
+            code=found["code"],
+            note=note,
+            detail=detail,
+            opens_section=opens_section,
+        )
+        blocks.append(block)
         end = found.end()
     return blocks
 

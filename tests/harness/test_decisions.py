@@ -8,7 +8,7 @@ from .decisions import OUT, Operator
 
 
 def event(version: int, ref: str) -> Event:
-    return Event(version, 0.0, ref, "UP", "DRAINING", "test", "")
+    return Event(version, 0.0, ref, "UP", "DRAINING", by="test", reason="")
 
 
 def test_a_version_that_the_history_lacks_or_gives_to_another_tier_is_missing() -> None:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from .network import address_of
 from .process_faults import NOBODY, ROLL_S
-from .sandbox import run
+from .sandbox import ip, run
 from .stage import Stage
 
 LATE_S = 3.0  # as name servers and their caches are
@@ -31,15 +31,15 @@ class Names:
     def give(self, numbers: Mapping[str, int]) -> None:
         """Give these nodes new addresses; their names lead there after `tell`."""
         for node in numbers:
-            run("ip", "-n", node, "addr", "flush", "dev", "eth0")
+            ip(f"-n {node} addr flush dev eth0")
         for node, number in numbers.items():
-            run("ip", "-n", node, "addr", "add", f"10.77.0.{number}/24", "dev", "eth0")
+            ip(f"-n {node} addr add 10.77.0.{number}/24 dev eth0")
         self._numbers |= numbers
         # As after the gratuitous ARP of a container's start. Otherwise the kernels would send to an
         # address's previous host for up to 53 s, which is longer than the cluster has to recover.
-        run("ip", "neigh", "flush", "all")
+        ip("neigh flush all")
         for host in self._hosts:
-            run("ip", "-n", host, "neigh", "flush", "all")
+            ip(f"-n {host} neigh flush all")
 
     def tell(self) -> None:
         lines = [f"10.77.0.{number} {name_of(node)}" for node, number in self._numbers.items()]

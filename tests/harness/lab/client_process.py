@@ -129,7 +129,7 @@ class OwnKeys:
         end = time.monotonic()
         for key, number in asked.items():
             known = told.get(key) if f == "r" else number
-            self.calls.append(Call(key, f, known, start, end, error, key in told))
+            self.calls.append(Call(key, f, known, start, end, error, stored=key in told))
 
 
 class SharedKeys:
@@ -202,7 +202,7 @@ class SharedKeys:
         # a set that is not stored says nothing of what is there now
         unknown = bool(error) or (f == "w" and out is None)
         end = INF if unknown else time.monotonic()
-        self.ops.append(HistoryOp(self._thread, key, f, arg, out, start, end))
+        self.ops.append(HistoryOp(self._thread, key, f, arg, out, call=start, ret=end))
         return out
 
 

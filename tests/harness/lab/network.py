@@ -18,7 +18,7 @@ from dataclasses import asdict
 from itertools import combinations, permutations
 
 from .emulator import Link
-from .sandbox import run
+from .sandbox import ip, run
 
 OPERATOR = "operator"
 OPERATOR_NUMBER = 254
@@ -65,8 +65,8 @@ class Network:
     def __init__(self, hosts: Sequence[str], seed: int) -> None:
         self.hosts = list(hosts)
         for host in self.hosts:
-            run("ip", "netns", "add", host)
-            run("ip", "-n", host, "link", "set", "lo", "up")
+            ip(f"netns add {host}")
+            ip(f"-n {host} link set lo up")
 
     def entry(self, host: str) -> list[str]:
         """Return a prefix by which a command runs on this host and keeps its pid."""
@@ -89,19 +89,19 @@ class Bridge(Network):
 
     def __init__(self, hosts: Sequence[str], seed: int) -> None:
         super().__init__(hosts, seed)
-        run("ip", "link", "add", "br0", "type", "bridge", "stp_state", "0", "forward_delay", "0")
-        run("ip", "addr", "add", f"{address_of(OPERATOR)}/24", "dev", "br0")
-        run("ip", "link", "set", "br0", "up")
+        ip("link add br0 type bridge stp_state 0 forward_delay 0")
+        ip(f"addr add {address_of(OPERATOR)}/24 dev br0")
+        ip("link set br0 up")
         for host in self.hosts:
             self._plug_in(host)
         run("nft", "-f", "-", text=BRIDGE_RULES)
 
     def _plug_in(self, host: str) -> None:
         port = f"h_{host}"
-        run("ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
-        run("ip", "link", "set", port, "master", "br0", "up")
-        run("ip", "-n", host, "addr", "add", f"{address_of(host)}/24", "dev", "eth0")
-        run("ip", "-n", host, "link", "set", "eth0", "up")
+        ip(f"link add {port} type veth peer name eth0 netns {host}")
+        ip(f"link set {port} master br0 up")
+        ip(f"-n {host} addr add {address_of(host)}/24 dev eth0")
+        ip(f"-n {host} link set eth0 up")
 
     def cut(self, pairs: Pairs) -> None:
         elements = ", ".join(f'"h_{source}" . "h_{target}"' for source, target in pairs)
@@ -143,18 +143,17 @@ class BadLinks(Network):
         On a busy machine the switch carries only a few MB a second, unlike a local network.
         """
         for host, other in combinations(self.hosts, 2):
-            far_end = "peer", "name", f"to_{host}", "netns", other
-            run("ip", "-n", host, "link", "add", f"to_{other}", "type", "veth", *far_end)
+            ip(f"-n {host} link add to_{other} type veth peer name to_{host} netns {other}")
             for source, target in between([host], [other]):
                 device = f"to_{target}"
-                run("ip", "-n", source, "link", "set", device, "up")
-                run("ip", "-n", source, "route", "add", address_of(target), "dev", device)
+                ip(f"-n {source} link set {device} up")
+                ip(f"-n {source} route add {address_of(target)} dev {device}")
 
     def throttle_wires(self, bytes_per_s: float) -> None:
         """Have the kernel limit the rate of each direct connection (`wire_hosts`)."""
-        limit = "tbf", "rate", f"{bytes_per_s:.0f}bps", "burst", "64k", "latency", "20ms"
+        limit = f"tbf rate {bytes_per_s:.0f}bps burst 64k latency 20ms"
         for source, target in permutations(self.hosts, 2):
-            run("tc", "-n", source, "qdisc", "add", "dev", f"to_{target}", "root", *limit)
+            run(*f"tc -n {source} qdisc add dev to_{target} root {limit}".split())
 
     def cut(self, pairs: Pairs) -> None:
         self.link(Link(loss=1.0), pairs)

@@ -81,4 +81,4 @@ def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
     cuts = [CutOff(away, since, until)]
     verdict = judge(histories, cuts)
     broken += [] if scenario.may_lose else verdict.missing
-    return Outcome(scenario.name, seed, verdict, 0, back_s, 0.0, broken)
+    return Outcome(scenario.name, seed, verdict, back_s=back_s, broken=broken)

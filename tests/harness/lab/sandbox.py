@@ -68,6 +68,11 @@ def settle_in() -> None:
     run("ip", "link", "set", "lo", "up")
 
 
+def ip(arguments: str) -> None:
+    """Run the ``ip`` command with these arguments, which are separated by spaces."""
+    run("ip", *arguments.split())
+
+
 def run(*command: str, text: str = "") -> str:
     """Run a command and return its output. RuntimeError with its message if it fails."""
     done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)

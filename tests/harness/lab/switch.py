@@ -18,7 +18,7 @@ import time
 
 from .emulator import Emulator, Link
 from .network import OPERATOR, address_of
-from .sandbox import run
+from .sandbox import ip
 
 TUNSETIFF = 0x400454CA
 IFF_TUN = 0x0001
@@ -39,8 +39,8 @@ def plug_in(host: str) -> int:
     try:
         fd = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)  # belongs to where it is opened
         fcntl.ioctl(fd, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
-        run("ip", "addr", "add", f"{address_of(host)}/24", "dev", DEVICE)
-        run("ip", "link", "set", DEVICE, "mtu", str(MTU), "txqueuelen", "1000", "up")
+        ip(f"addr add {address_of(host)}/24 dev {DEVICE}")
+        ip(f"link set {DEVICE} mtu {MTU} txqueuelen 1000 up")
     finally:
         enter(home)
     for namespace in {home, there}:

@@ -209,8 +209,11 @@ def test_the_cut_off_side_is_judged_like_any_other() -> None:
 
 
 def test_keys_with_several_writers_must_be_linearizable() -> None:
-    ops = [HistoryOp(1, "s", "w", 1, True, 0, 1), HistoryOp(1, "s", "w", 2, True, 2, 3)]
-    stale = HistoryOp(2, "s", "r", None, 1, 4, 5)
+    ops = [
+        HistoryOp(1, "s", "w", 1, True, call=0, ret=1),
+        HistoryOp(1, "s", "w", 2, True, call=2, ret=3),
+    ]
+    stale = HistoryOp(2, "s", "r", None, 1, call=4, ret=5)
     assert "s: " in judge([ClientHistory("c1", ops=[*ops, stale])]).clash
     assert judge([ClientHistory("c1", ops=ops)]).violations == 0
     unknown = ops[1]._replace(ret=INF)
@@ -229,7 +232,7 @@ def test_a_window_lasts_from_the_last_answer_to_the_next() -> None:
 
 def test_a_history_is_read_back_as_it_was_saved(tmp_path: Path) -> None:
     made = history("c1", call("r", 1, 1.0))
-    made.ops.append(HistoryOp(1, "s", "c", (1, 2), True, 0.0, INF))
+    made.ops.append(HistoryOp(1, "s", "c", (1, 2), True, call=0.0, ret=INF))
     made.save(tmp_path / "h")
     assert ClientHistory.load(tmp_path / "h") == made
 

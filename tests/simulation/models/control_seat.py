@@ -32,7 +32,13 @@ class ControlSeat:
         jitter = Random(node.process_id).random
         secret = Random(node.process_id).randbytes(16) if node.has_hash_secret else b""
         self.coordinator = Coordinator(
-            start.settings, node.process_id, self._new_id, jitter, node.clock(), start.saved, secret
+            start.settings,
+            node.process_id,
+            new_id=self._new_id,
+            jitter=jitter,
+            now=node.clock(),
+            saved=start.saved,
+            hash_secret=secret,
         )
         both: Any = self
         self.loop = ControlLoop(self.coordinator, both, both)

@@ -35,7 +35,9 @@ def _only_own_reads(original: Any) -> Any:
     return handle
 
 
-def _bug(plant: Plant, seed: int, found: str, dies_for_good: str, *ordeals: str) -> Bug:
+def _bug(
+    plant: Plant, seed: int, found: str, *, ordeals: tuple[str, ...], dies_for_good: str = ""
+) -> Bug:
     changes = {"dies_for_good": dies_for_good, "ordeals": ordeals, **THREE_NODES}
     return Bug(plant, seed, only(found), has_ordeals=True, changes=changes)
 
@@ -47,13 +49,15 @@ PRECIOUS_BUGS: dict[str, Bug] = {
         wrapped(Reconciler, "handle", _only_own_reads),
         4,
         STAYS,
-        "",
-        "pause",
-        "crash",
+        ordeals=("pause", "crash"),
     ),
     "the cost is lost in a backfill": _bug(
-        wrapped(Intake, "take", _without_cost), 1, STAYS, "", "replace_disk", "roll", "crash"
+        wrapped(Intake, "take", _without_cost), 1, STAYS, ordeals=("replace_disk", "roll", "crash")
     ),
-    "a dead disk stays in the placement": _bug(_NEVER_UNPLACED, 0, STAYS, "disk", "crash"),
-    "a stop waits for a dead disk's copies": _bug(_NEVER_UNPLACED, 0, GOES_ON, "disk", "roll"),
+    "a dead disk stays in the placement": _bug(
+        _NEVER_UNPLACED, 0, STAYS, dies_for_good="disk", ordeals=("crash",)
+    ),
+    "a stop waits for a dead disk's copies": _bug(
+        _NEVER_UNPLACED, 0, GOES_ON, dies_for_good="disk", ordeals=("roll",)
+    ),
 }

@@ -218,12 +218,14 @@ class Bench:
             peers,
             conf,
             Link(name, self.net),  # type: ignore[arg-type]
-            self.journals[name],
-            SnapshotStore(directory / "snapshot", fsync=False),
-            VoterAdmission(peers, admitted=name not in self.wiped, now=self.clock(), timeout_s=1.0),
-            lambda: None,
-            self.application,
-            self.clock,
+            journal=self.journals[name],
+            snapshots=SnapshotStore(directory / "snapshot", fsync=False),
+            admission=VoterAdmission(
+                peers, admitted=name not in self.wiped, now=self.clock(), timeout_s=1.0
+            ),
+            admit=lambda: None,
+            application=self.application,
+            clock=self.clock,
             first_request_id=int(self.clock.now * 1e6),
         )
 

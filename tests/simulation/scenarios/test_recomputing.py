@@ -60,7 +60,9 @@ class Caller:
 
     def get_or_set(self, size: int = SMALL, lock: bool = False, tags: Any = ()) -> None:
         own = self.cluster.api
-        call = single_flight.get_or_set(own, "result", lambda: bytes(size), None, lock, tags, True)
+        call = single_flight.get_or_set(
+            own, "result", lambda: bytes(size), ttl=None, lock=lock, tags=tags, persist=True
+        )
         assert self.run(call) == bytes(size)
 
     def report_hit(self) -> None:

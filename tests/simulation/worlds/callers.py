@@ -173,7 +173,7 @@ class Callers:
         began = self._loop.now
         if item.function == LOADED:
             load = partial(_function, item.number)
-            call = single_flight.get_or_set(self._api, item.key, load, None, None, (), None)
+            call = single_flight.get_or_set(self._api, item.key, load, ttl=None, lock=None)
         else:
             call = self._functions[item.function].call((item.number,), {})
         value = yield from self._watched(item, call)

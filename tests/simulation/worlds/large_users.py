@@ -69,8 +69,7 @@ CALLS = {
 def scaled_down(loop: Loop) -> AbstractContextManager[None]:
     """Patch in small parts, short times, the world's clock, and ids drawn from the seed."""
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
-    return small_parts(
-        PIECE_BYTES,
+    patches = [
         *((module, "monotonic", lambda: loop.now) for module in (api, transfer, upload, download)),
         *((module, "os", seeded) for module in (api, upload)),
         (upload, "LEASE_S", 1.0),
@@ -83,7 +82,8 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         (collector, "BUSY_PAUSE_S", 0.2),
         (collector, "READER_S", 0.1),
         (collector, "ROUND_VALUES", 8),
-    )
+    ]
+    return small_parts(PIECE_BYTES, *patches)
 
 
 @dataclass(slots=True, eq=False)

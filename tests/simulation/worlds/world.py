@@ -155,8 +155,8 @@ class World:
             self.consensus,
             self.checkers,
             settings_of(self.plan, name),
-            self.plan.uses_wire,
-            self.plan.slow_close_s,
+            uses_wire=self.plan.uses_wire,
+            slow_close_s=self.plan.slow_close_s,
         )
         node.direct_port = int(self.plan.is_direct)
         node.channels = dict(zip(self.plan.names, self.plan.channels, strict=False)).get(name, "")
@@ -183,10 +183,10 @@ class World:
                 self.plan,
                 self.network,
                 self.consensus,
-                self.nodes,
-                self.clients,
-                operators,
-                self.checkers,
+                nodes=self.nodes,
+                clients=self.clients,
+                operators=operators,
+                checkers=self.checkers,
             )
             if self.plan.is_starved:
                 nemesis.starve()
