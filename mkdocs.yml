@@ -148,6 +148,12 @@ nav:
           - internals/stories/09-a-disk-returns.md
           - internals/stories/10-arrears.md
           - internals/stories/11-a-slow-disk.md
+          - internals/stories/12-a-late-map.md
+          - internals/stories/13-an-old-value-in-a-block.md
+          - internals/stories/14-a-missed-delete.md
+          - internals/stories/15-a-lost-answer.md
+          - internals/stories/16-a-disk-that-seems-well.md
+          - internals/stories/17-a-proposal-without-a-majority.md
       - Simulation: internals/simulation.md
   - Design:
       - Overview: design/README.md

@@ -120,7 +120,6 @@ RELEASE = [
         (
             "unit/",
             "simulation/scenarios/test_dead_disk.py",
-            "simulation/scenarios/test_stories.py",
             "simulation/scenarios/test_verbs_by_state.py",
         ),
     ),

@@ -61,6 +61,10 @@ class ReplicationReceiver:
         self._steps: dict[str, int] = {}
         self.judged = 0
 
+    def watch(self, key: bytes) -> None:
+        """Check the copies of this key, too."""
+        self._slots[key] = slot_of(key)
+
     # --- acknowledgements -----------------------------------------------------------------------
 
     def taken(self, node: SimNode, client: str, request: Request) -> None:

@@ -243,11 +243,11 @@ def watch_ledger(
     writer = core.engine.ledger_writer
     store = core.engine.store
     unseen = set[bytes]()
-    holds = writer.holds
     change_unseen = store.ledger_index._change_unseen
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
-        is_held: bool = holds(origin, *rest)
+        # The method is looked up at each call, so that a bug can be planted in a running node.
+        is_held: bool = type(writer).holds(writer, origin, *rest)
         if (
             is_held
             and origin.keys

@@ -104,6 +104,12 @@ class Checkers:
         self._newest = TierMap()
         self.steps = 0
 
+    def watch(self, key: bytes) -> None:
+        """Also check the owners and the copies of a key that is not in the world's plan."""
+        self._slots = sorted({*self._slots, slot_of(key)})
+        self._masks.clear()
+        self.copies.watch(key)
+
     # --- commits --------------------------------------------------------------------------------
 
     def committed(self, command: Command, state: MapState) -> None:
@@ -302,6 +308,11 @@ class Checkers:
                 slots = [slot for bit, slot in enumerate(self._slots) if both >> bit & 1]
                 text = f"{node.name} and {other.name} both serve slots {slots}"
                 raise Violation("one owner at a time", text)
+
+    def servers_of(self, key: bytes) -> list[str]:
+        """Return the nodes that would answer a request for a watched key at this moment."""
+        bit = 1 << self._slots.index(slot_of(key))
+        return [node.name for node in self.nodes if self._served(node) & bit]
 
     def _served(self, node: SimNode) -> int:
         """Return a bit mask of the slots whose requests would pass the gate now."""

@@ -27,6 +27,7 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
 
+USUAL_SEED = 6
 SMALL = 300  # bytes
 LARGE = 10_000  # bytes, in several parts
 WELL_S = 20.0
@@ -37,11 +38,15 @@ OUTAGE_S = 1.0  # for which a backfill waits for a tier
 class Cluster(World):
     """A calm world in which only the test makes calls. ``values``: what each key must have."""
 
-    def __init__(self, stack: ExitStack, nodes: int, voters: int, **changes: Any) -> None:
+    def __init__(
+        self, stack: ExitStack, nodes: int, voters: int, seed: int = USUAL_SEED, **changes: Any
+    ) -> None:
+        """Start the nodes. The seed decides only the timing, not the shape of the cluster."""
         calm = {"faults": (), "late": 0, "places": (), "replicas": 2, "is_on_etcd": False}
-        plan = replace(crashes_plan(plan_of(6)), nodes=nodes, voters=voters, **calm | changes)
-        super().__init__(6, plan=replace(plan, channels=CHANNELS[:1] * nodes))
-        stack.enter_context(small_ring(6))
+        plan = crashes_plan(plan_of(USUAL_SEED))
+        plan = replace(plan, nodes=nodes, voters=voters, **calm | changes)
+        super().__init__(seed, plan=replace(plan, channels=CHANNELS[:1] * nodes))
+        stack.enter_context(small_ring(seed))
         stack.enter_context(self._caps())
         stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
         for module in ledger_table, ledger:

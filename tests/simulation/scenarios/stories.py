@@ -10,6 +10,7 @@ to replace the output in the pages, and read the diff. The idea is that of etcd'
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from collections import defaultdict
@@ -23,17 +24,18 @@ from tests import ROOT
 from tests.simulation.checkers import internals
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.timing_model import Limp
+from tests.simulation.planted.bugs import planted
 from tests.simulation.worlds.limping import keep_busy
 from tiercluster.cluster.protocol.messages import OpKind, ReplicaGet, Replicate, Request
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication.stream import keeps_in
-from tiercluster.node.store.tiers.entry import UNCHECKED
+from tiercluster.node.store.tiers.entry import HOT, UNCHECKED
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import TIERS, Command, MapState, Member, Tier, TierMap
 
 from .staged_absences import operators_of
-from .staged_cluster import LARGE, SMALL, Cluster
+from .staged_cluster import LARGE, SMALL, USUAL_SEED, Cluster
 
 FOLDER = ROOT / "docs/internals/stories"
 PAGES = sorted(FOLDER.glob("[0-9]*.md"))
@@ -43,10 +45,12 @@ STEP_S = 0.002
 LOADED_S = 8.0  # longer than it takes to declare a disk hung
 QUEUE_S = 0.6
 LIMPING_SPEED = 0.04
+MAX_FILLERS = 1000  # many times what the hot tiers hold
 # No messages are held up, and no node skips a map. Only the story's own faults happen.
 CALM = {"spikes": 0.0, "lags": 0.0, "snapshots": 0.0, "clients": 2, "absence": "staged"}
 
 _COMMAND = re.compile(r"^\$ (.*)\n(?:(?!\$ |```).*\n)*", re.MULTILINE)
+_EVENT = re.compile(r"^(map:|n\d+ (sends|asks|lets)) .*\n", re.MULTILINE)
 
 
 def retold(page: str) -> str:
@@ -56,15 +60,43 @@ def retold(page: str) -> str:
         return _COMMAND.sub(lambda found: story.tell(found[1]), page)
 
 
+def results_in(page: str) -> list[str]:
+    """Return the commands of a page, each with its output.
+
+    Changes of the map and copying are left out, because their order depends on the seed.
+    """
+    return [_EVENT.sub("", command[0]) for command in _COMMAND.finditer(page)]
+
+
+def results_of(page: str, seed: int, bug: str | None = None) -> list[str]:
+    """Run the commands of a story with this seed, and return their output as `results_in` does.
+
+    A ``bug`` from `BUGS` is planted once the cluster has started. So it can only be caught by what
+    the story does, and not by an accident of the start.
+    """
+    start, *commands = _COMMAND.findall(page)
+    with ExitStack() as stack:
+        story = Story(stack, seed)
+        outputs = [story.tell(start)]
+        if bug is not None:
+            stack.enter_context(planted(bug))
+        outputs += [story.tell(command) for command in commands]
+    return results_in("".join(outputs))
+
+
 class Story:
     """Carries out the commands of one story, and collects what the cluster does meanwhile."""
 
-    def __init__(self, stack: ExitStack) -> None:
+    def __init__(self, stack: ExitStack, seed: int = USUAL_SEED) -> None:
         self._stack = stack
+        self._seed = seed
         self._keys: dict[str, str] = {}  # by its name in the story, a key with the wanted holders
         # Whether an owner gives up a dead replica just before the grantors do is a mere race. So
         # only a story that cuts a link is told which replicas are out of sync.
         self._tells_of_sync = False
+        self._withheld: dict[
+            str, str
+        ] = {}  # by a future change of the map, the node that misses it
         self._lines: list[str] = []  # the output of the current command
         self._copied = defaultdict[str, set[str]](set)  # by what was done, the names of the keys
 
@@ -87,11 +119,23 @@ class Story:
                 self._cluster.store("large", int(count), LARGE)
             case ["get", "the", "large", "values"]:
                 self._lines.append(f"{len(self._cluster.wrong())} are missing or wrong")
+            case ["put", "volatile", change, "on", *holders]:
+                name, value = _name_and_value(change)
+                self._choose_key(name, tuple(holders))
+                self._put(name, value, persist=False)
+            case ["put", "volatile", change, "for", seconds, "s"]:
+                name, value = _name_and_value(change)
+                self._put(name, value, persist=False, ttl_s=float(seconds))
             case ["put", change, "on", *holders]:
                 self._choose_key(_name_and_value(change)[0], tuple(holders))
                 self._put(*_name_and_value(change))
             case ["put", change]:
                 self._put(*_name_and_value(change))
+            case ["increment", name, "on", *holders]:
+                self._choose_key(name, tuple(holders))
+                self._increment(name)
+            case ["increment", name]:
+                self._increment(name)
             case ["delete", name]:
                 self._report_error(
                     self._cluster.call(self._cluster.api.delete(self._keys[name], None))
@@ -102,6 +146,10 @@ class Story:
                 self._get(names, client=0)
             case ["cool"]:
                 self._cool()
+            case ["demote"]:
+                self._demote()
+            case ["who", "serves", name]:
+                self._tell_who_serves(name)
             case ["show"]:
                 self._show()
             case ["settle"]:
@@ -113,6 +161,12 @@ class Story:
             case ["cut", first, "from", second]:
                 self._tells_of_sync = True
                 self._cut([first], [second])
+            case ["lose", "the", "next", "answer"]:
+                self._cluster.checkers.at_next_write("taken", self._reset_client_connections)
+            case ["withhold", "from", name, "that", *change]:
+                self._withheld[" ".join(change)] = name
+            case ["inform", name]:
+                self._cluster.consensus.hold_up(name, for_s=0.0)
             case ["reconnect"]:
                 self._cluster.network.heal_all()
             case [action, *targets] if targets:
@@ -156,9 +210,9 @@ class Story:
 
     def _begin(self, options: dict[str, int]) -> None:
         """Start a cluster, and from then on watch its map and the messages between its nodes."""
-        cluster = Cluster(
-            self._stack, options.pop("nodes"), options.pop("voters", 0), **CALM | options
-        )
+        nodes = options.pop("nodes")
+        voters = options.pop("voters", 0)
+        cluster = Cluster(self._stack, nodes, voters, self._seed, **CALM | options)
         self._cluster = cluster
         self._operators = operators_of(cluster)
         cluster.wait(1.0)
@@ -186,6 +240,19 @@ class Story:
             self._cluster.network.cut(first, second)
             self._cluster.network.cut(second, first)
 
+    def _reset_client_connections(self, name: str) -> None:
+        """Break the client's connections to a node, as soon as the node's current step is over."""
+        client = self._cluster.clients[0]
+        for connection in self._cluster.network.connections:
+            wire = connection.wire
+            if connection.host is client and wire is not None and wire.server.name == name:
+                self._cluster.loop.after(0.0, connection.lose)
+        self._lines.append(f"the client loses its connection to {name}")
+
+    def _tell_who_serves(self, name: str) -> None:
+        servers = self._cluster.checkers.servers_of(self._encoded(name))
+        self._lines.append(" and ".join(servers) or "nobody")
+
     def _settle(self) -> None:
         until = self._cluster.loop.now + LONGEST_S
         version = -1
@@ -205,14 +272,25 @@ class Story:
     def _choose_key(self, name: str, holders: tuple[str, ...]) -> None:
         keys = (f"{name}{number}" for number in range(10_000))
         self._keys[name] = next(key for key in keys if self._cluster.holders_of(key) == holders)
+        self._cluster.checkers.watch(self._encoded(name))
 
     def _encoded(self, name: str) -> bytes:
         return self._cluster.api.space.encode_key(self._keys[name])
 
-    def _put(self, name: str, value: str) -> None:
+    def _put(
+        self, name: str, value: str, *, persist: bool = True, ttl_s: float | None = None
+    ) -> None:
         padded = f"<{value}>".encode().ljust(SMALL)
-        put = self._cluster.api.set(self._keys[name], padded, None, persist=True)
+        put = self._cluster.api.set(self._keys[name], padded, ttl_s, persist=persist)
         self._report_error(self._cluster.call(put))
+
+    def _increment(self, name: str) -> None:
+        increment = self._cluster.api.incr(self._keys[name], delta=1, initial=0, ttl=None)
+        result = self._cluster.call(increment)
+        if isinstance(result, TierclusterError):
+            self._report_error(result)
+        else:
+            self._lines.append(f"{name} = {result}")
 
     def _report_error(self, result: object) -> None:
         if isinstance(result, TierclusterError):
@@ -234,6 +312,16 @@ class Story:
         for node, key in product(running, map(self._encoded, self._keys)):
             node.core.engine.store.directory.remove(key, slot_of(key))
 
+    def _demote(self) -> None:
+        """Write other values, until they have pushed the story's values out of every hot tier."""
+        for number in range(MAX_FILLERS):
+            places = product(self._cluster.nodes, map(self._encoded, self._keys))
+            copies = [internals.visible(node, key) for node, key in places]
+            if not any(copy is not None and copy.place == HOT for copy in copies):
+                return
+            self._cluster.store(f"filler{number}-", count=1, size=SMALL, persist=False)
+        raise AssertionError("the values stay in the hot tier")
+
     def _show(self) -> None:
         """Print a table of the copy that each running node has of each key."""
         nodes = [node for node in self._cluster.nodes if node.is_up]
@@ -252,6 +340,9 @@ class Story:
         changes = list(_changes(before.map, state.map))
         if self._tells_of_sync:
             changes += _changes_of_sync(before.map, state.map)
+        for change in changes:
+            if change in self._withheld:
+                self._cluster.consensus.hold_up(self._withheld.pop(change), for_s=math.inf)
         if changes:
             self._lines.append(f"map: {type(command).__name__}: {', '.join(changes)}")
 
