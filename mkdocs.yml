@@ -146,7 +146,7 @@ nav:
           - internals/stories/07-a-crash-of-all.md
           - internals/stories/08-a-void-ledger.md
           - internals/stories/09-a-disk-returns.md
-          - internals/stories/10-arrears.md
+          - internals/stories/10-missed-changes.md
           - internals/stories/11-a-slow-disk.md
       - Simulation: internals/simulation.md
   - Design:

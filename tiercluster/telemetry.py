@@ -23,7 +23,7 @@ from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.routing import Router, slots_of
 from tiercluster.cluster.session.operations import MapOp, router_of
 from tiercluster.errors import TierclusterError, public_name
-from tiercluster.operations.operations import GetOp, Operation, Place
+from tiercluster.operations.operations import FoundIn, GetOp, Operation
 from tiercluster.operations.steps import Step
 
 __all__ = ["AsyncClient", "Client"]
@@ -101,8 +101,8 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
         attributes["tiercluster.node"] = operation.answered_by
     found = operation.found(0) if type(operation) is GetOp and operation.meta else None
     if found is not None:
-        attributes["tiercluster.tier"] = TIER_NAMES.get(found.place, "")
-    is_remote = found is not None and found.place == Place.REMOTE
+        attributes["tiercluster.tier"] = TIER_NAMES.get(found.found_in, "")
+    is_remote = found is not None and found.found_in == FoundIn.REMOTE
     attributes["tiercluster.degraded"] = is_remote or _has_substitute(router, operation)
     return attributes
 

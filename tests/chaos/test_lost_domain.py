@@ -24,11 +24,11 @@ KILLS = int(os.environ.get("TIERCLUSTER_DOMAIN_KILLS", "3"))
 BEFORE_S = 1.0
 PROBED_KEYS = 60
 
-Places = Mapping[str, Sequence[str]]  # the flags of each process; the first three vote
+RingEntries = Mapping[str, Sequence[str]]  # the flags of each process; the first three vote
 
 
 class InDomains(ClusterUnderTest):
-    def __init__(self, directory: Path, places: Places) -> None:
+    def __init__(self, directory: Path, places: RingEntries) -> None:
         super().__init__(directory, nodes=3)
         self._places = places
 

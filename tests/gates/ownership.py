@@ -27,7 +27,7 @@ GUARDED = (
 # By class, the fields of rule 2; docs/internals/protocol.md#the-state-of-a-slot explains them.
 SLOT_STATE = {
     "Completeness": (
-        *("incomplete", "postponed", "backfillable", "thinned", "known", "unaccounted"),
+        *("incomplete", "postponed", "backfillable", "partly_stored", "known", "unaccounted"),
         *("passed_over", "filled_first", "visited"),
     ),
     "LedgerTable": ("unloaded", "wanted", "deferred", "suspended", "restoring", "gaps"),

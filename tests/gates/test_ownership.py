@@ -19,7 +19,7 @@ class Completeness:
     def __init__(self) -> None:
         self.count = 0
         self.incomplete: set[int] = set()
-        self.thinned: dict[int, int] = {}
+        self.partly_stored: dict[int, int] = {}
         self.known: list[int] = []
 
 def reset(completeness: Completeness) -> None:
@@ -33,14 +33,15 @@ class Other:
     count = 0
 
 def use(completeness: Completeness, other: Other) -> None:
-    other.count = completeness.count + len(completeness.incomplete - {1}) + completeness.thinned[1]
+    other.count = completeness.count + len(completeness.incomplete - {1})
+    other.count = completeness.partly_stored[1]
     completeness.count = 1  # refused
     completeness.count += 1  # refused
     _, completeness.count = 1, 2  # refused
     completeness.incomplete |= {1}  # refused
     completeness.incomplete.add(1)  # refused
     completeness.known[0] = completeness.known[1]  # refused
-    alias = completeness.thinned
+    alias = completeness.partly_stored
     alias[1] = 1  # refused
 """
 

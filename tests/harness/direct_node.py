@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from unittest.mock import Mock
 
-from tiercluster.cluster.net.direct import Direct, Offer, connect_direct
+from tiercluster.cluster.net.direct import Direct, DirectEndpoint, connect_direct
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Role, Status, Welcome
 from tiercluster.node.access.backpressure import UnreadAnswers
@@ -78,13 +78,13 @@ class Node:
         self.turn()
         return bool(select.select([direct.socket], [], [], 0)[0])
 
-    def offer(self, key: bytes = WEB) -> Offer:
-        return Offer("here", self.number, self.port.ticket(key, self.number))
+    def offer(self, key: bytes = WEB) -> DirectEndpoint:
+        return DirectEndpoint("here", self.number, self.port.ticket(key, self.number))
 
-    def connect(self, offer: Offer) -> Direct:
+    def connect(self, offer: DirectEndpoint) -> Direct:
         return Direct(connect_direct("127.0.0.1:1", offer.port), offer, CLIENT, NOW)
 
-    def greeted(self, offer: Offer) -> Direct:
+    def greeted(self, offer: DirectEndpoint) -> Direct:
         """Connect, and wait until the connection is ready or broken."""
         direct = self.connect(offer)
         soon(lambda: self.turn() or direct.greet(NOW) or direct.is_ready or direct.is_broken)

@@ -247,7 +247,9 @@ def test_a_read_goes_on_at_the_replica_from_the_damaged_piece_and_the_copy_is_re
     good = path.read_bytes()
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"damage", 6 * MIB + 5)
-    with patch.object(transfer.Job, "run", autospec=True, side_effect=transfer.Job.run) as run:
+    with patch.object(
+        transfer.PartTransfer, "run", autospec=True, side_effect=transfer.PartTransfer.run
+    ) as run:
         assert cache.get("k") == site.value
     moved = [(call.args[0].node == node, call.args[0].moved_bytes) for call in run.call_args_list]
     assert moved == [(True, 6 * MIB), (False, 3 * MIB + 1)]
@@ -257,12 +259,12 @@ def test_a_read_goes_on_at_the_replica_from_the_damaged_piece_and_the_copy_is_re
 
 
 @contextmanager
-def crawling(*addresses: str) -> Iterator[list[transfer.Job]]:
+def crawling(*addresses: str) -> Iterator[list[transfer.PartTransfer]]:
     """Let these nodes deliver two pieces and then only notices; yield the jobs that are run."""
-    jobs: list[transfer.Job] = []
-    run, receive_piece = transfer.Job.run, Channel.receive_piece
+    jobs: list[transfer.PartTransfer] = []
+    run, receive_piece = transfer.PartTransfer.run, Channel.receive_piece
 
-    def run_and_record(job: transfer.Job) -> None:
+    def run_and_record(job: transfer.PartTransfer) -> None:
         jobs.append(job)
         run(job)
 
@@ -274,7 +276,7 @@ def crawling(*addresses: str) -> Iterator[list[transfer.Job]]:
         receive_piece(channel, into)
 
     with (
-        patch.object(transfer.Job, "run", run_and_record),
+        patch.object(transfer.PartTransfer, "run", run_and_record),
         patch.object(Channel, "receive_piece", receive_or_wait),
     ):
         yield jobs

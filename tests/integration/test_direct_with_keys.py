@@ -126,7 +126,7 @@ class Middlebox(threading.Thread):
 
 
 def divert(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
-    def diverted(*args: Any, **options: Any) -> direct.Offer | None:
+    def diverted(*args: Any, **options: Any) -> direct.DirectEndpoint | None:
         offer = direct.offer_in(*args, **options)
         return offer and offer._replace(port=port)
 

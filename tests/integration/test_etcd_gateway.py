@@ -12,7 +12,7 @@ from tests.harness.certificates import certify
 from tests.harness.cluster import wait_until
 from tests.harness.etcd import EtcdServer, needs_etcd
 from tests.harness.ports import free_ports
-from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
+from tiercluster.node.workers.etcd_gateway import EtcdClient, EtcdLocation
 from tiercluster.tiermap.etcd import EtcdError, MapLog
 
 pytestmark = needs_etcd
@@ -67,9 +67,9 @@ def succeeds(action: Callable[[], Any]) -> bool:
 def test_a_node_authenticates_to_etcd_with_certificate_and_password(
     etcd: EtcdServer, directory: Path
 ) -> None:
-    place = EtcdPlace((f"127.0.0.1:{free_ports(1)[0]}", etcd.address), "app/one")
+    place = EtcdLocation((f"127.0.0.1:{free_ports(1)[0]}", etcd.address), "app/one")
     (directory / "username").rename(directory / "later")
-    gateway = Gateway(place, directory)
+    gateway = EtcdClient(place, directory)
     wait_until(lambda: succeeds(gateway.check), "the member that is there is found")
     for path, body in (
         ("user/add", {"name": USER, "password": PASSWORD}),

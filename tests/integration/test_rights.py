@@ -237,7 +237,7 @@ def test_neither_a_claim_nor_an_attachment_writes_where_a_client_may_not(cluster
 
 def test_a_name_that_was_chosen_to_collide_reaches_nothing(cluster: Cluster) -> None:
     theirs, ours = (Space(name.encode()).prefix for name in TWINS)
-    assert KeyHashes().words_of(theirs) == KeyHashes().words_of(ours)
+    assert KeyHashes().hash_range_of(theirs) == KeyHashes().hash_range_of(ours)
     with cluster.of("web", TWINS[0]) as web, cluster.of("ci", TWINS[1]) as ci:
         values = {f"{AT_N1}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
         assert not web.set_many(values)

@@ -36,13 +36,13 @@ from tiercluster.operations.operations import (
     DeleteOp,
     Fetched,
     FillOp,
+    FoundIn,
     GetOp,
     Incr,
     IncrOp,
     Mode,
     OnceStoreOp,
     PeekOp,
-    Place,
     StoreOp,
     TouchOp,
     Use,
@@ -106,10 +106,10 @@ NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
 OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read"
 TIER_NAMES = {
-    int(Place.HOT): "hot",
-    int(Place.WARM): "warm",
-    int(Place.COLD): "cold",
-    int(Place.REMOTE): "replica",
+    int(FoundIn.HOT): "hot",
+    int(FoundIn.WARM): "warm",
+    int(FoundIn.COLD): "cold",
+    int(FoundIn.REMOTE): "replica",
 }
 
 _log = logging.getLogger("tiercluster")
@@ -1449,9 +1449,9 @@ def _fill_entry(
 
 def _tier_name(result: Fetched) -> str:
     """Return the name of the tier in which a value was found, as users see it."""
-    if result.place not in TIER_NAMES:
-        raise ProtocolError(f"a value was found in an unknown place: {result.place}")
-    return TIER_NAMES[result.place]
+    if result.found_in not in TIER_NAMES:
+        raise ProtocolError(f"a value was found in an unknown place: {result.found_in}")
+    return TIER_NAMES[result.found_in]
 
 
 def _checked_version(version: int | None) -> int | None:

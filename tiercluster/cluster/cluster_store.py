@@ -17,7 +17,7 @@ from tiercluster.errors import AccessDenied, TierclusterError, Unavailable
 from tiercluster.operations import interface
 from tiercluster.operations.interface import Commit, Namespaces, Store
 from tiercluster.operations.key_slots import SLOTS, slot_of
-from tiercluster.operations.operations import GetOp, Operation, PeekOp, Place, Use
+from tiercluster.operations.operations import FoundIn, GetOp, Operation, PeekOp, Use
 from tiercluster.operations.options import DiskCacheOptions, FromEnvironment
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure, with_deadline
@@ -27,7 +27,7 @@ from tiercluster.values.serialization import Large, Metadata
 
 from . import scans
 from .large.download import Download
-from .large.transfer import Access, Transfer, UploadQueue
+from .large.transfer import Transfer, TransferContext, UploadQueue
 from .large.upload import Upload, store
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
@@ -77,7 +77,7 @@ class ClusterStore(Store):
     ) -> None:
         self.seeds = seeds
         self.keys = keys
-        self.access = Access(timeout, is_proxied=bool(proxy_of(seeds)))
+        self.access = TransferContext(timeout, is_proxied=bool(proxy_of(seeds)))
         # Values that also fit an entry do not queue behind the uploads of huge values.
         self._medium_access = replace(self.access, uploads=UploadQueue())
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
@@ -194,7 +194,7 @@ class ClusterStore(Store):
         if (found := read.found(0)) is None or router is None:
             return False
         preference = router.ring.preference(slot_of(read.keys[0]))
-        return found.place == Place.REMOTE or preference[:1] != (found.node,)
+        return found.found_in == FoundIn.REMOTE or preference[:1] != (found.node,)
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
         return is_large or cost_s >= PERSIST_FROM_S

@@ -20,13 +20,13 @@ from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import (
     Counter,
     DeleteOp,
+    FoundIn,
     GetOp,
     Incr,
     IncrOp,
     Mode,
     Operation,
     PeekOp,
-    Place,
     StoreOp,
     TouchOp,
 )
@@ -191,7 +191,7 @@ def _read_batch(operation: GetOp, start: int, database: Database) -> tuple[int, 
                 flags=header.flags,
                 version=header.version,
                 ttl=_remaining_ttl(header, database.now()),
-                place=Place.COLD,
+                found_in=FoundIn.COLD,
                 node=NODE_NAME,
             )
         else:

@@ -13,7 +13,7 @@ from tiercluster.errors import AccessDenied, SerializationError, TierclusterErro
 
 MAX_VALUE_BYTES = 512 * 2**20  # as in Redis
 MAX_REQUEST_BYTES = MAX_VALUE_BYTES + 2**20
-WORD_OVERHEAD_BYTES = 64  # the memory that an empty word takes
+KEY_HASH_OVERHEAD_BYTES = 64  # the memory that an empty word takes
 MAX_LINE_BYTES = 32
 CRLF = b"\r\n"
 
@@ -82,7 +82,7 @@ class Parser:
             if line.strip().upper() == b"PING":  # health checks send it as plain text
                 return [b"PING"]
             if line != CRLF:  # `redis-cli --pipe` sends an empty line
-                self._words_left = _length(line, b"*", max_bytes // WORD_OVERHEAD_BYTES)
+                self._words_left = _length(line, b"*", max_bytes // KEY_HASH_OVERHEAD_BYTES)
         while self._words_left:
             if not self._take_word(max_bytes - self._words_bytes):
                 return None
@@ -108,7 +108,7 @@ class Parser:
             raise BadRequest("a string is longer than announced")
         self._words.append(bytes(memoryview(self._buffer)[len(line) : end]))
         del self._buffer[: end + len(CRLF)]
-        self._words_bytes += size_bytes + WORD_OVERHEAD_BYTES
+        self._words_bytes += size_bytes + KEY_HASH_OVERHEAD_BYTES
         self._words_left -= 1
         return True
 

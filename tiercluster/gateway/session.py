@@ -8,8 +8,8 @@ from enum import Enum, auto
 
 from tiercluster import AsyncClient
 
+from .key_queues import KeyQueues
 from .memory import Openings
-from .turns import Turns
 
 
 class Gateway:
@@ -19,7 +19,7 @@ class Gateway:
         cache: The client through which all commands go.
         password: What clients must give with AUTH; empty if they need not.
         scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
-        turns: The order of the commands that change a key.
+        key_queues: The order of the commands that change a key.
         openings: The reads whose size is not yet known.
     """
 
@@ -27,7 +27,7 @@ class Gateway:
         self.cache = cache
         self.password = password
         self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
-        self.turns = Turns()
+        self.key_queues = KeyQueues()
         self.openings = Openings()
 
 

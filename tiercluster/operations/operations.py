@@ -23,7 +23,7 @@ class Mode(IntEnum):
     CAS = 3
 
 
-class Place(IntEnum):
+class FoundIn(IntEnum):
     """Where a value was found."""
 
     HOT = 0
@@ -135,7 +135,7 @@ class Fetched(NamedTuple):
     flags: int
     version: int
     ttl: float | None
-    place: int
+    found_in: int
     is_persistent: bool
     node: str  # the node that answered
     cost_bits: int  # the computing time, as encoded in the entry's flags (the mask COST)
@@ -189,7 +189,7 @@ class GetOp(Operation):
         flags: int,
         version: int,
         ttl: float | None,
-        place: int,
+        found_in: int,
         node: str,
     ) -> None:
         """Record what the store has found for one of the requested keys.
@@ -200,13 +200,13 @@ class GetOp(Operation):
             flags: The stored flags, which combine the encoding, persistence and computing time.
             version: The version of the entry.
             ttl: The seconds until the entry expires, or None if it never does.
-            place: The tier in which the entry was found, as a `Place`.
+            found_in: The tier in which the entry was found, as a `FoundIn`.
             node: The node that has answered.
         """
         self.datas[index] = data
         self.flags[index] = flags & ENCODING
         # Hot path: a plain tuple, with the fields of `Fetched` from ``version`` on.
-        self._metas[index] = version, ttl, place, bool(flags & PERSISTENT), node, flags & COST
+        self._metas[index] = version, ttl, found_in, bool(flags & PERSISTENT), node, flags & COST
 
     def found(self, index: int) -> Fetched | None:
         """Return the result for one key, or None. Without ``meta``, only data and flags are set."""

@@ -15,9 +15,9 @@ from .types import (
     Members,
     Name,
     NodeIds,
-    Places,
     Quotas,
     Replicas,
+    RingEntries,
     Secret,
     Share,
     TierMap,
@@ -46,7 +46,7 @@ class MapDelta:
     changed: Members = ()  # new or different
     gone: NodeIds = ()
     replicas: Replicas = 0
-    old_ring: Places = ()
+    old_ring: RingEntries = ()
     voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE

@@ -118,12 +118,12 @@ WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
 Weight = Annotated[float, Range(MIN_WEIGHT, MAX_WEIGHT)]
 Share = Annotated[float, Range(0, 1)]
 DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
-Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
+RingEntry = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
 Namespace = Annotated[bytes, Size(194), _check_namespace]  # as `values.keys` allows them
 Slots = Annotated[tuple[Annotated[int, Range(0, MAX_SLOTS - 1)], ...], Size(MAX_SLOTS)]
 Secret = Annotated[bytes, Size(32)]
 Quotas = Annotated[tuple[tuple[Namespace, Count], ...], Size(MAX_QUOTAS)]  # with bytes, sorted
-Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
+RingEntries = Annotated[tuple[RingEntry, ...], Size(MAX_MEMBERS)]  # sorted
 Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
 Fact = tuple[str, str | int | float | bool]
 Evidence = Annotated[tuple[Fact, ...], Size(MAX_EVIDENCE_ITEMS), _check_evidence]
@@ -557,7 +557,7 @@ def _check_order(members: tuple[Member, ...]) -> None:
 Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
 
 
-def places_of(members: Sequence[Member]) -> Places:
+def ring_entries_of(members: Sequence[Member]) -> RingEntries:
     """Describe the members as input for the hash ring: id, weight, zone number and host number.
 
     Zones and hosts are numbered because placement depends only on which members share one; renaming
@@ -573,7 +573,7 @@ def places_of(members: Sequence[Member]) -> Places:
     return tuple([(m.id, m.weight, zone, host) for m, zone, host in numbered])
 
 
-def _without_domains(members: Sequence[Member]) -> Places:
+def _without_domains(members: Sequence[Member]) -> RingEntries:
     return tuple([(m.id, m.weight, 0, 0) for m in members])
 
 
@@ -586,7 +586,7 @@ def _numbers(names: list[str]) -> list[int]:
 # --- The map --------------------------------------------------------------------------------------
 
 
-def are_strangers(founded: str, other: str) -> bool:
+def are_different_clusters(founded: str, other: str) -> bool:
     """Return whether two founding ids (`TierMap.founded`) belong to different clusters.
 
     An empty value, from a map that no node has joined, matches every cluster.
@@ -786,7 +786,7 @@ class TierMap:
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # share of the tiers of a class, 0 to 1
     founded: Name = ""
     replicas: Replicas = 0
-    old_ring: Places = ()
+    old_ring: RingEntries = ()
     voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
@@ -854,7 +854,7 @@ class TierMap:
         return len(out) >= self.copies and len({m.domain for m in out}) >= spread
 
     @property
-    def keeps_arrears(self) -> bool:
+    def keeps_missed_changes(self) -> bool:
         """Whether a stop saves the changes that a failed disk has missed.
 
         If a working disk has replicas, a ledger that may never be read again must not outrank them.
@@ -946,16 +946,16 @@ class TierMap:
         return tuple([m for m in self.members if m.serves])
 
     @_CachedProperty
-    def new_ring(self) -> Places:
+    def new_ring(self) -> RingEntries:
         """Return the hash ring that assigns keys to members once any rebalance has finished.
 
         It lists the members that have not been removed, with their weights and, if there are
         replicas to spread, their zones and hosts.
         """
-        return (places_of if self.copies > 1 else _without_domains)(self.present)
+        return (ring_entries_of if self.copies > 1 else _without_domains)(self.present)
 
     @property
-    def ring(self) -> Places:
+    def ring(self) -> RingEntries:
         """The nodes among which keys are placed now, with their weights and domains."""
         return self.old_ring or self.new_ring
 

@@ -24,7 +24,7 @@ DIGESTS = {
     6: "268290961a661252",
     7: "898668c9acad21e7",
     8: "1dd0ebd1066607a6",
-    9: "b2a25220ad88f689",
+    9: "44511696b9b77298",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from tiercluster import Client
 
-Place = tuple[str, int]
+FoundIn = tuple[str, int]
 HANG_S = 120  # for each interruption; the time for all of them depends on the host
 
 
@@ -27,7 +27,7 @@ class Cut(BaseException):
     """Of a soft time limit."""
 
 
-def at_lines(found: Callable[[Place], object], work: Callable[[], object]) -> None:
+def at_lines(found: Callable[[FoundIn], object], work: Callable[[], object]) -> None:
     """Report each line of the client that ``work`` runs in this thread."""
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
@@ -45,10 +45,10 @@ def at_lines(found: Callable[[Place], object], work: Callable[[], object]) -> No
         sys.settrace(None)
 
 
-def interrupt(place: Place, action: Callable[[], object], work: Callable[[], object]) -> None:
+def interrupt(place: FoundIn, action: Callable[[], object], work: Callable[[], object]) -> None:
     """Do ``action`` when ``work`` comes to this place for the first time."""
 
-    def found(here: Place) -> None:
+    def found(here: FoundIn) -> None:
         if here == place:
             sys.settrace(None)
             action()
@@ -83,7 +83,7 @@ def use_twice(client: Client) -> None:
 
 
 def main(address: str, kind: str, every: int) -> None:
-    def work(place: Place | None = None) -> None:
+    def work(place: FoundIn | None = None) -> None:
         faulthandler.dump_traceback_later(HANG_S, exit=True)
         with Client(address, timeout=30) as client:
             name = f"{kind} {place}"
@@ -94,7 +94,7 @@ def main(address: str, kind: str, every: int) -> None:
                 interrupt(place, action, partial(use, client, name))
             use_twice(client)
 
-    places: dict[Place, None] = {}
+    places: dict[FoundIn, None] = {}
     at_lines(places.setdefault, work)
     before = descriptors()
     for place in list(places)[::every]:

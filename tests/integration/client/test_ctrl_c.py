@@ -30,10 +30,10 @@ VALUE = {
     "containers": [[1], (2, None), {"a"}, {3: 4.0}, 2**70],
     "others": [date(2026, 1, 1), datetime(2026, 1, 1, tzinfo=UTC), UUID(int=1), Fraction(1, 3), 1j],
 }
-Place = tuple[CodeType, CodeType, int]  # a function, its caller, and the position there
+FoundIn = tuple[CodeType, CodeType, int]  # a function, its caller, and the position there
 
 
-def at_calls(found: Callable[[Place], object], work: Callable[[], object]) -> None:
+def at_calls(found: Callable[[FoundIn], object], work: Callable[[], object]) -> None:
     def trace(frame: FrameType, event: str, arg: object) -> None:
         # Python itself drops an exception in a generator that it finalizes.
         if frame.f_back and not frame.f_code.co_flags & CO_GENERATOR:
@@ -51,17 +51,17 @@ def at_calls(found: Callable[[Place], object], work: Callable[[], object]) -> No
 
 def lost_at(work: Callable[[], object], kind: type[BaseException]) -> list[str]:
     """Return the places from which an exception of this kind does not reach the caller."""
-    places: dict[Place, None] = {}
+    places: dict[FoundIn, None] = {}
     work()
     at_calls(places.setdefault, work)
     assert places
     return [f"{p[1].co_qualname} > {p[0].co_qualname}" for p in places if is_lost(work, p, kind)]
 
 
-def is_lost(work: Callable[[], object], place: Place, kind: type[BaseException]) -> bool:
+def is_lost(work: Callable[[], object], place: FoundIn, kind: type[BaseException]) -> bool:
     raised: list[BaseException] = []
 
-    def found(here: Place) -> None:
+    def found(here: FoundIn) -> None:
         if here == place:
             raised.append(kind())
             raise raised[0]

@@ -83,7 +83,7 @@ class _Node:
     maps: deque[tuple[float, int]] = field(default_factory=deque)
     committed_under: int = 0
     has_ended: bool = False  # the process that last held its slots
-    has_arrears: bool = False  # it has stopped cleanly
+    has_missed_changes: bool = False  # it has stopped cleanly
     lacks_ledger: bool = False  # this process has started from those, and has yet to commit
     not_persisted: int = 0
 
@@ -165,7 +165,7 @@ class Durability:
     def process_ended(self, node: SimNode, nodes: list[SimNode]) -> None:
         state = self._nodes[node.name]
         if self._is_single_server:
-            self._note_arrears(node, state)
+            self._note_missed_changes(node, state)
         state.has_ended = True
         state.not_persisted = 0
         state.maps = deque()
@@ -178,14 +178,14 @@ class Durability:
         if not self._has_majority(nodes):
             self._stalled = self._ended | {other.process_id for other in nodes}
 
-    def _note_arrears(self, node: SimNode, state: _Node) -> None:
+    def _note_missed_changes(self, node: SimNode, state: _Node) -> None:
         if node.has_crashed:
-            state.has_arrears = False
+            state.has_missed_changes = False
             if state.lacks_ledger:
                 state.committed_under = 0
         elif not state.has_ended:
             (me,) = self._map.members
-            state.has_arrears = True
+            state.has_missed_changes = True
             state.committed_under = max(self._first_valid(s, me) for s in self._slots.values())
         state.lacks_ledger = False
 
@@ -305,7 +305,7 @@ class Durability:
     def _may_not_open(self, node: SimNode, state: _Node) -> None:
         """Note a sick disk of a node that holds no slots, and so may have to start without it."""
         is_starting = node.is_up and state.has_ended
-        if not self._is_single_server or (is_starting and not state.has_arrears):
+        if not self._is_single_server or (is_starting and not state.has_missed_changes):
             self.lose_disk(node.name)
         elif is_starting:
             state.lacks_ledger = True

@@ -12,13 +12,14 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_at
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.tier_index import COLD, GONE, HOT, WARM
 from tiercluster.node.control.replica_health import REST_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.entry_store import EntryStore, Found
 from tiercluster.node.store.ledger.ledger_table import address_of, id_at
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
+from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import TIERS, Tier
 
@@ -107,7 +108,9 @@ def ledger_work(node: SimNode) -> list[str]:
     names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
     work = {name: getattr(table, name) for name in names.split()}
     rows = (
-        row for slot in table.index.leaves for row in table.rows(slot, ALL_WORDS, with_copied=True)
+        row
+        for slot in table.index.leaves
+        for row in table.rows(slot, ALL_KEY_HASHES, with_copied=True)
     )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
@@ -286,7 +289,7 @@ def _watch_finding(store: Any, judge: Judge) -> None:
     def find(*args: Any) -> Any:
         found = original(*args)
         if isinstance(found, Found):
-            judge(found.place)
+            judge(found.tier_index)
         return found
 
     store.find = find

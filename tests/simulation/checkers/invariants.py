@@ -28,10 +28,10 @@ from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.common.tier_index import REMOTE
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.store.entries.entry_store import NOBODYS
-from tiercluster.node.store.tiers.entry import REMOTE
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import SimNode
-from tiercluster.cluster.large.placement import Placement
+from tiercluster.cluster.large.placement import PartPlacement
 from tiercluster.operations.part_files import file_bytes
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import TierMap
@@ -23,7 +23,7 @@ OVER_LOOKS = 12  # in a row: files give way to a growing log only afterwards
 
 def judge_files(nodes: list[SimNode], tier_map: TierMap, readable: Collection[Part]) -> None:
     """Check the files of a healthy, idle cluster against the parts of all readable values."""
-    placement = Placement(tier_map)
+    placement = PartPlacement(tier_map)
     lacking = {
         part: [n for n in nodes if n.name in placement.holders(part) and not _has(n, part)]
         for part in readable
@@ -48,7 +48,7 @@ def _has_room(node: SimNode, part: Part) -> bool:
 
 
 def _left_behind(
-    node: SimNode, placement: Placement, lacking: dict[Part, list[SimNode]]
+    node: SimNode, placement: PartPlacement, lacking: dict[Part, list[SimNode]]
 ) -> Iterator[tuple[Part, str]]:
     held = internals.parts(node)
     for file in node.disk.files.values():

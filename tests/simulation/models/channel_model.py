@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts
 from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket
-from tiercluster.cluster.large.transfer import Job
+from tiercluster.cluster.large.transfer import PartTransfer
 
 from .loop import Loop
 from .network import Host, Network
@@ -161,8 +161,8 @@ class _ClientChannel:
         assert found == MAGIC
 
 
-def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
-    """Run a transfer as `Job.run` does, over a simulated channel."""
+def run_job(network: Network, client: Host, job: PartTransfer) -> Thread[None]:
+    """Run a transfer as `PartTransfer.run` does, over a simulated channel."""
     idle = cast("End | None", job.reused)
     try:
         end = yield from connect(network, client, job.address, job.ticket, job.timeouts, idle)
@@ -180,7 +180,7 @@ def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
     job.channel = cast(Channel, end)
 
 
-def _blocks(job: Job, channel: _ClientChannel) -> bool:
+def _blocks(job: PartTransfer, channel: _ClientChannel) -> bool:
     try:
         job.work(cast(Channel, channel))
     except _WouldBlock:

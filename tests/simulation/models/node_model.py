@@ -70,7 +70,7 @@ class SimNode:
         self.disk = Disk(evicted=checkers.excuses.evicted)
         self.disk.moves_piece = lambda: checkers.moves_piece(self)
         self.saved = NO_STATE  # beside the Raft files
-        self.arrears = b""  # likewise
+        self.missed_changes = b""  # likewise
         self.damage = ""  # a file that cannot be read
         self._saved_at = 0.0
         self.refusal = ""  # with which the last process has ended
@@ -148,7 +148,7 @@ class SimNode:
             lambda: self._checkers.excuses.wiped(self),
         )
         self.control = ControlSeat(start, self, self._consensus, self._loop)
-        self.shard.loop.start(f"boot {self.reboots}", arrears=self.arrears)
+        self.shard.loop.start(f"boot {self.reboots}", missed_changes=self.missed_changes)
         self._consensus.restarted(self.name, start.saved)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
@@ -356,7 +356,7 @@ class SimNode:
 
     def shard_says(self, report: ShardReport) -> None:
         if isinstance(report, StoreClosed):
-            self.arrears = report.arrears
+            self.missed_changes = report.missed_changes
         self._to_control.append(report)
         if not may_wait(report):
             self._wake_control()

@@ -56,7 +56,7 @@ class Scripts:
         """Run transfers concurrently, in place of `transfer._run_together` and `_wait_for`."""
         (jobs,) = work.args
 
-        def thread(job: transfer.Job) -> Thread[None]:
+        def thread(job: transfer.PartTransfer) -> Thread[None]:
             yield from run_job(self._network, client, job)
             self._loop.note(client.name, f"channel to {job.node}: {job.moved_bytes} {job.error!r}")
             self._running.pop(id(job))()

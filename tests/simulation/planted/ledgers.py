@@ -11,6 +11,7 @@ from tests.simulation.checkers.misses import COMPLETE, LOST
 from tests.simulation.worlds.crashes import REPORTED, SPARED
 from tests.simulation.worlds.large_users import KEPT
 from tests.simulation.worlds.plan import numbered_keys
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
@@ -22,7 +23,6 @@ from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.part_table import PartTable
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import machine
 
 from .planting import COPIES, EXPIRED, STALE, Bug, Plant, only, set_to, wrapped

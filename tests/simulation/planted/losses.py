@@ -8,6 +8,7 @@ from tests.simulation.checkers.misses import ABSENT, COMPLETE, LOST
 from tests.simulation.checkers.slots import LEGAL_STATE
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.peers.replication import replica_reads
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -15,7 +16,6 @@ from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.walk import Walk
-from tiercluster.node.store.tiers.entry import COLD
 
 from .planting import COPIES, EXPIRED, Bug, all_of, only, set_to, wrapped
 

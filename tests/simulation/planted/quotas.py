@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.checkers.misses import LOST
 from tests.simulation.worlds.quotas import WITHIN
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .planting import Bug, only, set_to
@@ -24,7 +24,7 @@ QUOTA_BUGS: dict[str, Bug] = {
         set_to(
             PackedIndex,
             "unexpired",
-            lambda index, part, _, now: _unexpired(index, part, [ALL_WORDS], now),
+            lambda index, part, _, now: _unexpired(index, part, [ALL_KEY_HASHES], now),
         ),
         2,
         only(LOST),

@@ -11,7 +11,7 @@ from tests.simulation.checkers.misses import COMPLETE
 from tests.simulation.worlds.plan import MANY, numbered_keys
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import PackedIndex
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 
@@ -25,8 +25,10 @@ def _keeps_the_rest(original: Any) -> Any:
         index = self._store.packed.index
         original(self, message, *rest)
         for slot in message.backfilled:
-            rows = index.entries(slot, ALL_WORDS)
-            index.confirm(slot, ALL_WORDS, {at: NEVER for _, at, ends in rows if ends == UNCHECKED})
+            rows = index.entries(slot, ALL_KEY_HASHES)
+            index.confirm(
+                slot, ALL_KEY_HASHES, {at: NEVER for _, at, ends in rows if ends == UNCHECKED}
+            )
 
     return apply
 
@@ -37,13 +39,13 @@ def _keeps_old_expiries(stack: ExitStack) -> None:
     confirm = PackedIndex.confirm
 
     def noting(self: PackedIndex, slot: int) -> None:
-        rows = self.entries(slot, ALL_WORDS)
+        rows = self.entries(slot, ALL_KEY_HASHES)
         old.setdefault(self, {}).update({at: ends for _, at, ends in rows if ends != UNCHECKED})
         doubt(self, slot)
 
-    def restoring(self: PackedIndex, slot: int, words: range, expiries: Any) -> None:
+    def restoring(self: PackedIndex, slot: int, key_hashes: range, expiries: Any) -> None:
         before = old.get(self, {})
-        confirm(self, slot, words, {at: before.pop(at, ends) for at, ends in expiries.items()})
+        confirm(self, slot, key_hashes, {at: before.pop(at, ends) for at, ends in expiries.items()})
 
     set_to(PackedIndex, "doubt", noting)(stack)
     set_to(PackedIndex, "confirm", restoring)(stack)

@@ -7,7 +7,7 @@ from typing import Any
 from tests.simulation.checkers.durability import AWAITED
 from tests.simulation.worlds.single_server import IN_SERVICE, NOT_SILENT, UNCHANGED
 from tiercluster.node.control.loss_reports import LossReports
-from tiercluster.node.maintenance.arrears import Arrears
+from tiercluster.node.maintenance.missed_changes import MissedChanges
 from tiercluster.node.maintenance.restart import Shutdown
 from tiercluster.node.store.ledger.writer import LedgerWriter
 
@@ -36,11 +36,14 @@ SINGLE_SERVER_BUGS = {
         IN_SERVICE,
         "fail change change wait crash",
     ),
-    "arrears lose the deletes": _bug(
-        wrapped(Arrears, "encode", _without_changes), 0, STALE, "fail change change stop"
+    "missed changes lose the deletes": _bug(
+        wrapped(MissedChanges, "encode", _without_changes), 0, STALE, "fail change change stop"
     ),
-    "a stop saves no arrears": _bug(
-        set_to(Shutdown, "_arrears", lambda self, now: None), 0, AWAITED, "fail change change stop"
+    "a stop saves no missed changes": _bug(
+        set_to(Shutdown, "_missed_changes", lambda self, now: None),
+        0,
+        AWAITED,
+        "fail change change stop",
     ),
     "losses are not reported": _bug(
         set_to(LossReports, "proposals", lambda self, turn, now: []),

@@ -13,7 +13,7 @@ from tests.simulation.checkers import internals
 from tiercluster.errors import TierclusterError
 from tiercluster.node.common.cold_messages import ColdKill
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
 from .staged_cluster import (

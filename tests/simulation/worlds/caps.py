@@ -26,7 +26,7 @@ CAPS = {
     "store.entries.block_reads.PORTION_BYTES": 8 * KIB,
     "store.entries.block_reads.SMALL_PORTION_BYTES": 2 * KIB,
     "store.entries.block_writer.MESSAGE_BYTES": 8 * KIB,
-    "store.entries.clears.MAX_MARKS": 2,
+    "store.entries.clears.MAX_TOMBSTONES": 2,
     "store.entries.cold_queue.BATCH": 4,
     "store.entries.cold_queue.BATCH_BYTES": 8 * KIB,
     "store.entries.cold_queue.WINDOW": 4,

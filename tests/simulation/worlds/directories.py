@@ -235,7 +235,7 @@ class Directories:
             self._consensus.put_files(node.name, RaftFiles())
         if damage in ("emptied", "map_lost", "map_damaged"):
             node.saved = NO_STATE
-            node.arrears = b""
+            node.missed_changes = b""
         node.damage = "a file is damaged" if damage.endswith("damaged") else ""
         if damage in ("emptied", "older_copy"):
             self._world.checkers.excuses.wiped(node)

@@ -230,7 +230,7 @@ class Plan:
         count = FILLERS * self.nodes * (6 if self.is_full else 1)
         return tuple(namespaced_key(b"f", b"f%d" % i) for i in range(count))
 
-    def place_of(self, name: str) -> tuple[str, str]:
+    def tier_of(self, name: str) -> tuple[str, str]:
         """Return the zone and the host with which a node first starts."""
         zone, _, host = (
             dict(zip(self.names, self.places, strict=False)).get(name, "").partition("/")
@@ -1060,7 +1060,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
     voters = plan.names[: plan.voters or plan.nodes]
     others = tuple((n, f"raft:{n}") for n in voters if n != name)
     joins = name not in voters
-    zone, host = plan.place_of(name)
+    zone, host = plan.tier_of(name)
     tiers = [TierSettings(2**20, trip, window_s=2.0, cooldown_s=0.3) for trip in (2, 3, 3)]
     if not plan.is_roomy:
         sizes = (plan.memory_bytes, plan.memory_bytes, plan.cold_bytes)

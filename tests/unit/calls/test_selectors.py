@@ -10,7 +10,7 @@ from tiercluster.cluster.protocol.messages import DeletePrefix
 from tiercluster.common import codec
 from tiercluster.contrib.keys import KeyGlob
 from tiercluster.errors import InvalidKey
-from tiercluster.node.store.ledger.suspended import Changes
+from tiercluster.node.store.ledger.suspended import ChangedKeys
 from tiercluster.operations.selectors import EVERYTHING, MAX_FILTER_BYTES, Selection, selects
 from tiercluster.values.keys import CATALOG, UPLOADS, Space
 
@@ -42,7 +42,7 @@ def test_everything_spares_only_locks_and_upload_leases() -> None:
 
 def test_merged_selectors_cover_all_that_they_did() -> None:
     patterns = [Selection(START + b"%d" % number, "?").encode() for number in range(9)]
-    changes = Changes(prefixes=dict.fromkeys(patterns, 5) | {EVERYTHING: 1})
+    changes = ChangedKeys(prefixes=dict.fromkeys(patterns, 5) | {EVERYTHING: 1})
     changes.merge_prefixes()
     assert changes.prefixes.keys() == {EVERYTHING, START}
 

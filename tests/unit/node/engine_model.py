@@ -28,10 +28,10 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.tier_index import COLD, WARM
 from tiercluster.node.memory_budget import MAX_DISK_QUEUE_BYTES
 from tiercluster.node.store.entries.tiering import LENT_WHILE_OUT_BYTES
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
-from tiercluster.node.store.tiers.entry import COLD, WARM
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
 
 from .fake_replica import ME
@@ -264,13 +264,15 @@ class ShardAgainstHistories(KeyHistories):
         if packed.unreleased or any(mark.cut for mark in store.clears):
             return
         rows = [
-            row for slot in packed.index.leaves for row in packed.index.entries(slot, ALL_WORDS)
+            row
+            for slot in packed.index.leaves
+            for row in packed.index.entries(slot, ALL_KEY_HASHES)
         ]
         assert len(rows) == packed.index.count
         places = [packed.locate(address)[0] for _, address, _ in rows]
         assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]
         log = store.log
-        assert log.ahead_bytes == sum(log.stored[log.hand - log.first :])
+        assert log.ahead_bytes == sum(log.stored[log.clock_hand - log.first :])
 
     # --- stop and start -------------------------------------------------------------------------
 

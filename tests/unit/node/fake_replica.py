@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
-from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, KeyHashes
 
 ME, OTHER = "n1", "n2"
 PAGE = 50  # keys
@@ -50,12 +50,12 @@ class FakePeer:
         return Reply(effect.kind, effect.request_id, 1, 0, Status.OK, values, body)
 
     def _page(self, asked: ReplicaKeys, now: float) -> ReplicaPage:
-        first, slots = asked.slot << WORD_BITS | asked.word, set(asked.slots)
+        first, slots = asked.slot << KEY_HASH_BITS | asked.key_hash, set(asked.slots)
         alive = [k for k, row in self.rows.items() if k.startswith(asked.prefix) and row[2] > now]
         position_of = KeyHashes().position_of
         left = [k for k in alive if slot_of(k) in slots and position_of(k) >= first]
         left.sort(key=position_of)
-        after = divmod(position_of(left[PAGE]), 1 << WORD_BITS) if left[PAGE:] else (-1, 0)
+        after = divmod(position_of(left[PAGE]), 1 << KEY_HASH_BITS) if left[PAGE:] else (-1, 0)
         return ReplicaPage(tuple(left[:PAGE]), (), *after)
 
 

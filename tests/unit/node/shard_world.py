@@ -317,7 +317,7 @@ class World:
         store, slot = self.shard.store, slot_of(key(name))
         sight = store.find(key(name), slot, self.now, {})
         if isinstance(sight, Found | NeedsFetch):
-            return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.place])
+            return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.tier_index])
         is_asked = sight in (OUT, LACKING) and not self.is_alone
         return "remote" if is_asked and key(name) in self.peer.rows else None
 

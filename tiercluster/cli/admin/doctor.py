@@ -25,7 +25,7 @@ from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Leve
 from tiercluster.node.monitoring.health.machines import machines
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
+from tiercluster.node.workers.etcd_gateway import EtcdClient, EtcdLocation
 from tiercluster.node.workers.resources import raise_limit
 from tiercluster.platforms.processes import RUNS_NODES, open_file_limit
 from tiercluster.tiermap import LOST, Event, listed
@@ -154,8 +154,8 @@ def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
 
 
 def _etcd(settings: NodeSettings) -> Diagnosis:
-    place = EtcdPlace.parse(settings.map)
-    gateway = Gateway(place, settings.map_secrets)
+    location = EtcdLocation.parse(settings.map)
+    gateway = EtcdClient(location, settings.map_secrets)
     try:
         gateway.check()
     except EtcdError as error:
@@ -163,7 +163,7 @@ def _etcd(settings: NodeSettings) -> Diagnosis:
         return Diagnosis(FAIL, "etcd", str(error), advice)
     finally:
         gateway.close()
-    return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: readable")
+    return Diagnosis(OK, "etcd", f"{', '.join(location.endpoints)}: readable")
 
 
 def _directory(directory: Path, setting: str) -> Diagnosis:

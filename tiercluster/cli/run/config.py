@@ -34,7 +34,7 @@ from tiercluster.common.units import (
 )
 from tiercluster.common.urls import refuse_url
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
-from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
+from tiercluster.node.workers.etcd_gateway import EtcdLocation, load_secrets
 from tiercluster.tiermap import MAX_VOTERS, check_domain_name
 
 from . import disk_size, layout
@@ -262,7 +262,7 @@ def read_map(value: Any) -> str:
     """Check where the tier map is stored: ``etcd://HOST:2379,.../NAME``, or empty for Raft."""
     text = read_text(value)
     if text:
-        EtcdPlace.parse(text)
+        EtcdLocation.parse(text)
     return text
 
 
@@ -564,7 +564,7 @@ def open_to_etcd(settings: NodeSettings) -> list[str]:
         return []
     if settings.map_secrets is not None and load_secrets(settings.map_secrets).tls is not None:
         return []
-    endpoints = EtcdPlace.parse(settings.map).endpoints
+    endpoints = EtcdLocation.parse(settings.map).endpoints
     return [where for where in endpoints if not addresses.is_loopback(addresses.split(where)[0])]
 
 

@@ -28,7 +28,7 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, Job, Transfer
+from .transfer import MAX_CHANNELS, PartTransfer, Transfer, TransferContext
 
 KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
 
@@ -70,7 +70,7 @@ class _Range:
 class _Receiving(NamedTuple):
     """A job, and the range that it downloads."""
 
-    job: Job
+    job: PartTransfer
     wanted: _Range
 
 
@@ -82,7 +82,7 @@ class Download:
     """
 
     def __init__(
-        self, access: Access, read: Operation, encoded_key: bytes, manifest: Manifest
+        self, access: TransferContext, read: Operation, encoded_key: bytes, manifest: Manifest
     ) -> None:
         self.encoded_key = encoded_key
         self.manifest = manifest

@@ -51,7 +51,7 @@ def others_needed(me: Member | None, tier_map: TierMap) -> int:
     return tier_map.copies - 1 if me is not None and counts_as_copy(me) else 1
 
 
-class Placement:
+class PartPlacement:
     """Says which nodes should store each part of a large value, by one tier map.
 
     Attributes:

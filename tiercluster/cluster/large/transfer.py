@@ -52,7 +52,7 @@ from tiercluster.tiermap import TierMap
 
 from .allowance import Allowance
 from .channels import Channel, NotOpened, Timeouts, connect
-from .placement import Placement
+from .placement import PartPlacement
 from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
 
 MAX_CHANNELS = 4  # the most concurrent channels of one call
@@ -84,8 +84,8 @@ def _as_stalled(error: TierclusterError) -> TierclusterError:
 
 
 @lru_cache(1)
-def _placement_of(router: Router) -> Placement:
-    return Placement(router.tier_map)
+def _placement_of(router: Router) -> PartPlacement:
+    return PartPlacement(router.tier_map)
 
 
 class DiskTooSlow(NotKept):
@@ -151,7 +151,7 @@ class UploadQueue:
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class TransferContext:
     """The settings and shared state for all of one client's transfers of large values.
 
     Attributes:
@@ -199,7 +199,7 @@ class PartOp(NodeOp):
 
 
 @dataclass(slots=True)
-class Job:
+class PartTransfer:
     """The transfer of one part of a large value over its own TCP connection, and its outcome.
 
     Attributes:
@@ -284,7 +284,9 @@ class Transfer:
         is_patient: Members are asked to wait for their disks, since turning to another is no use.
     """
 
-    def __init__(self, access: Access, latest: Operation, *, may_be_entry: bool = False) -> None:
+    def __init__(
+        self, access: TransferContext, latest: Operation, *, may_be_entry: bool = False
+    ) -> None:
         router = router_of(latest)
         assert router is not None
         self._access = access
@@ -525,7 +527,7 @@ class Transfer:
 
     # --- channels ---------------------------------------------------------------------------------
 
-    def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> Job | None:
+    def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> PartTransfer | None:
         """Create the job that runs ``work`` on a dedicated TCP connection (channel) to a node.
 
         Returns:
@@ -540,13 +542,13 @@ class Transfer:
             timeouts = Timeouts(idle_s, self._access.timeout, path.slack_s)
             address = path.endpoint or member.address
             reused = self._reused.pop(ticket, None)
-            return Job(node, address, read_ticket(ticket), timeouts, work, reused)
+            return PartTransfer(node, address, read_ticket(ticket), timeouts, work, reused)
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
     def run(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[PartTransfer],
         keep: Callable[[], Procedure[None]],
         *,
         is_brief: bool = False,
@@ -583,7 +585,7 @@ class Transfer:
         for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())
 
-    def _note_outcome(self, job: Job, now: float) -> None:
+    def _note_outcome(self, job: PartTransfer, now: float) -> None:
         if not isinstance(job.error, OSError | None):
             raise job.error
         if job.is_abandoned:
@@ -712,7 +714,7 @@ class _Meter:
     are the round trips that a channel to a distant member needs to get up to speed.
     """
 
-    def __init__(self, jobs: Sequence[Job]) -> None:
+    def __init__(self, jobs: Sequence[PartTransfer]) -> None:
         self._jobs = jobs
         self._charged_s = 0.0
         self._credited_bytes = 0
@@ -726,7 +728,7 @@ class _Meter:
         self._credited_bytes = moved_bytes
 
 
-def _run_together(jobs: Sequence[Job], own: int, seconds: float) -> list[threading.Thread]:
+def _run_together(jobs: Sequence[PartTransfer], own: int, seconds: float) -> list[threading.Thread]:
     """Run ``own`` jobs here and the others in threads; return those that run after ``seconds``.
 
     If the call fails or is interrupted, the threads finish their parts and their results are

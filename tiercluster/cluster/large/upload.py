@@ -64,7 +64,15 @@ from tiercluster.values.serialization import (
 )
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, DiskSizes, DiskTooSlow, Job, PartOp, Transfer
+from .transfer import (
+    MAX_CHANNELS,
+    DiskSizes,
+    DiskTooSlow,
+    PartOp,
+    PartTransfer,
+    Transfer,
+    TransferContext,
+)
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
@@ -84,7 +92,9 @@ NOT_WORTH = "the disk is full of values that would take much longer to compute a
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
 
-def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+def store(
+    access: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+) -> Procedure[int]:
     """Upload a large value as files, and return the version that ``commit`` returns.
 
     ``commit`` stores the description of those files under the key. See `Upload` for the errors.
@@ -93,7 +103,9 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
     return access.uploads.in_turn(storing, access.timeout)
 
 
-def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+def _store(
+    access: TransferContext, encoded_key: bytes, value: Large, commit: Commit
+) -> Procedure[int]:
     upload = Upload(access, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
     try:
         if value.may_be_entry and access.uploads.has_stalled:
@@ -174,7 +186,7 @@ class Upload:
 
     def __init__(
         self,
-        access: Access,
+        access: TransferContext,
         encoded_key: bytes,
         metadata: Metadata,
         pause_s: float = 0.0,
@@ -401,7 +413,7 @@ class Upload:
         return chosen[:needed] + [n for n in chosen[needed:] if not self._transfer.has_failed(n)]
 
     def _round(self, going: list[_Outgoing], max_copies: int) -> Procedure[None]:
-        jobs: list[tuple[Job, _Outgoing]] = []
+        jobs: list[tuple[PartTransfer, _Outgoing]] = []
         for outgoing in going:
             nodes = self._lacking(outgoing)[: min(MAX_CHANNELS - len(jobs), max_copies)]
             for node in nodes:
@@ -422,7 +434,7 @@ class Upload:
         self._access.uploads.note_progress()  # an idle channel times out
         return self._renew_if_due()
 
-    def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
+    def _step(self, node: str, outgoing: _Outgoing) -> Procedure[PartTransfer | None]:
         """Send one node the next request in the upload of a part.
 
         The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the

@@ -30,7 +30,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.platforms.sockets import AT_ONCE, start_connecting, tcp_socket
 from tiercluster.tiermap import process_of
 
-from .stream import Stream
+from .stream import TcpStream
 
 QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
 GREETING_S = 3.0  # the timeout of each step of the handshake
@@ -44,7 +44,7 @@ SILENT_S = 3.0  # after this long without an answer, the connection counts as br
 ConnectDirect = Callable[[str, int], _socket.socket]
 
 
-class Offer(NamedTuple):
+class DirectEndpoint(NamedTuple):
     """The port and credentials at which a node accepts TCP connections that bypass ZeroMQ.
 
     Attributes:
@@ -57,7 +57,7 @@ class Offer(NamedTuple):
     ticket: Ticket | None = None
 
 
-def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
+def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> DirectEndpoint | None:
     """Return the TCP port that a node's greeting offers for bypassing ZeroMQ, or None.
 
     A client with encryption keys accepts only an offer with TLS.
@@ -65,8 +65,8 @@ def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
     process = process_of(welcome.incarnation)
     if has_keys:
         ticket = Ticket.decode(body)
-        return Offer(process, ticket.port, ticket) if ticket else None
-    return Offer(process, welcome.direct_port) if welcome.direct_port else None
+        return DirectEndpoint(process, ticket.port, ticket) if ticket else None
+    return DirectEndpoint(process, welcome.direct_port) if welcome.direct_port else None
 
 
 class Direct:
@@ -79,7 +79,9 @@ class Direct:
         is_watched: The poller has been told to wait until the socket is writable; see `is_writing`.
     """
 
-    def __init__(self, connecting: _socket.socket, offer: Offer, client: bytes, now: float) -> None:
+    def __init__(
+        self, connecting: _socket.socket, offer: DirectEndpoint, client: bytes, now: float
+    ) -> None:
         self.socket = connecting
         weakref.finalize(self, connecting.close).atexit = False
         self.offer = offer
@@ -258,9 +260,9 @@ class Direct:
         return arrived.popleft()
 
 
-def _stream_of(connection: _socket.socket, ticket: Ticket | None) -> Stream:
+def _stream_of(connection: _socket.socket, ticket: Ticket | None) -> TcpStream:
     if ticket is None:
-        return Stream(connection)
+        return TcpStream(connection)
     # Imported late: `ssl` is slow to import, and gevent must be able to patch it first.
     from .tls import PinnedStream  # noqa: PLC0415
 

@@ -36,8 +36,8 @@ from tiercluster.platforms.polling import wait_for_descriptors
 from tiercluster.platforms.sockets import ZMQ_CONNECTION_RESET
 
 from .curve_keys import CurveKeys
-from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
-from .pulse import Phase, Pulse, route_to
+from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, DirectEndpoint
+from .pulse import Phase, Pulse, path_to
 from .sockets import (
     CONNECT_TIMEOUT_MS,
     NOBLOCK,
@@ -150,7 +150,7 @@ class Link:
         self.address = address
         self.forwarder = _forwarder(self, proxy) if proxy else None
         self.round_trip = RoundTrip()
-        self.pulse = Pulse(self.round_trip, route_to(proxy or address))
+        self.pulse = Pulse(self.round_trip, path_to(proxy or address))
         self.window = Window()
         self.path = NEAR
         self.quick_bytes: float = LARGE_BYTES
@@ -175,7 +175,7 @@ class Link:
         self.greeted_at = 0.0  # when we last sent a HELLO; 0 if none on this connection
         self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
         self.silent_since = 0.0  # time of the first unanswered request, 0: none
-        self.offer: Offer | None = None  # of a direct connection; void after a disconnect
+        self.offer: DirectEndpoint | None = None  # of a direct connection; void after a disconnect
         self.direct: Direct | None = None
         self._direct_at = 0.0  # the earliest time for the next direct connection
         self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked

@@ -79,7 +79,7 @@ def _resolved(address: str) -> str:
     return join(where[0], where[1])
 
 
-class Places:
+class ConnectionTable:
     """The descriptors of a socket's open connections, oldest first, with a limit on their number.
 
     Up to ``limit`` connections are served. ``surplus`` more are accepted, only to be told that the
@@ -142,21 +142,21 @@ class Connections:
         without_room: The descriptors of the connections over the limit.
     """
 
-    def __init__(self, socket: Socket, places: Places) -> None:
+    def __init__(self, socket: Socket, table: ConnectionTable) -> None:
         """Attach a monitor to the socket, which must not be bound yet."""
         self._socket = socket
-        self._places = places
-        self.keys = places.keys
+        self._table = table
+        self.keys = table.keys
         self.hung_up = 0
         self.without_room: frozenset[int] = frozenset()
         self.monitor: Socket = socket.context.socket(zmq.PAIR)
         attach_monitor(socket, self.monitor, _WATCHED)
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._table)
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._places)
+        return iter(self._table)
 
     def read_monitor(self) -> None:
         """Record opened and closed connections, and close the excess ones."""
@@ -164,15 +164,15 @@ class Connections:
             if event == zmq.EVENT_CLOSED:
                 # The port was released (`Listener.show`). That ends all its connections, and the
                 # monitor reports none of them.
-                self._places.clear()
+                self._table.clear()
             elif event == zmq.EVENT_DISCONNECTED:
-                self._places.gone(fd)
+                self._table.gone(fd)
             else:
-                for surplus in self._places.accepted(fd):
-                    self._places.gone(surplus)
+                for surplus in self._table.accepted(fd):
+                    self._table.gone(surplus)
                     self.hung_up += 1
                     self.shut(surplus)
-        self.without_room = self._places.without_room()
+        self.without_room = self._table.without_room()
 
     def keep_only(self, keys: Container[bytes]) -> None:
         """Close all connections that are not known to use one of these public keys.
@@ -181,14 +181,14 @@ class Connections:
         still authorized.
         """
         self.read_monitor()
-        for fd in self._places:
+        for fd in self._table:
             if self.keys.get(fd, b"") not in keys:
                 self.shut(fd)
 
     def displace(self, old: int, new: int) -> None:
         """Close the connection ``old``, so that ``new``, which was over the limit, is served."""
-        self._places.hand_over(old, new)
-        self.without_room = self._places.without_room()
+        self._table.hand_over(old, new)
+        self.without_room = self._table.without_room()
         self.hung_up += 1
         self.shut(old)
 

@@ -40,7 +40,7 @@ class Phase(Enum):
     OPEN = auto()
 
 
-class Route:
+class NetworkPath:
     """The network path to a distant member or a proxy, which several connections share.
 
     These connections wait in the same network queues, so progress on one explains a delay on the
@@ -50,12 +50,12 @@ class Route:
     progress_at = -math.inf
 
 
-_routes = WeakValueDictionary[str, Route]()
+_paths = WeakValueDictionary[str, NetworkPath]()
 
 
-def route_to(address: str) -> Route:
-    """Return the `Route` that all of this process's connections to the address share."""
-    return _routes.setdefault(address, Route())
+def path_to(address: str) -> NetworkPath:
+    """Return the `NetworkPath` that all of this process's connections to the address share."""
+    return _paths.setdefault(address, NetworkPath())
 
 
 class Pulse:
@@ -72,10 +72,13 @@ class Pulse:
     """
 
     def __init__(
-        self, round_trip: RoundTrip, route: Route, traffic: Callable[[int], Traffic] = traffic_of
+        self,
+        round_trip: RoundTrip,
+        path: NetworkPath,
+        traffic: Callable[[int], Traffic] = traffic_of,
     ) -> None:
         self._round_trip = round_trip
-        self._route = route
+        self._path = path
         self._traffic = traffic
         self.phase = Phase.IDLE
         self.shaken_at = self.progress_at = self.loaded_at = -math.inf
@@ -123,7 +126,7 @@ class Pulse:
     def progressed(self, now: float) -> None:
         self.progress_at = self.loaded_at = now
         if self._round_trip.slack_s:
-            self._route.progress_at = now
+            self._path.progress_at = now
 
     def sent_long(self, now: float) -> None:
         """Record that a long message was sent, which allows the member a longer silence.
@@ -175,7 +178,7 @@ class Pulse:
                 if self._fresh_bytes(now):
                     self._step(self.heard_at, now)
                 if self._handshakes <= MAX_HANDSHAKES:
-                    self.shaken_at = max(self.shaken_at, self._route.progress_at)
+                    self.shaken_at = max(self.shaken_at, self._path.progress_at)
             case Phase.OPEN:
                 self._count_unread(now, elapsed_s, has_message)
                 self._follow_route(now)
@@ -213,7 +216,7 @@ class Pulse:
 
     def _follow_route(self, now: float) -> None:
         if now < self.heard_at + QUEUED_SILENT_S:
-            self.progress_at = max(self.progress_at, self._route.progress_at)
+            self.progress_at = max(self.progress_at, self._path.progress_at)
             self.loaded_at = max(self.loaded_at, self.progress_at)
 
     def _is_silent(self, now: float) -> bool:

@@ -16,7 +16,7 @@ _SEND = AT_ONCE | NO_SIGNAL
 _LATER = {errno.EAGAIN, errno.EWOULDBLOCK, errno.ENOTCONN}
 
 
-class Stream:
+class TcpStream:
     """An unencrypted TCP byte stream. All methods raise OSError if the connection is broken.
 
     Attributes:

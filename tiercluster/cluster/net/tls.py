@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from tiercluster.platforms.sockets import AT_ONCE
 
-from .stream import READ_BYTES, Stream
+from .stream import READ_BYTES, TcpStream
 
 if TYPE_CHECKING:  # the disk process needs TLS, but not the protocol, which is slow to import
     from tiercluster.cluster.protocol.framing import Body
@@ -44,7 +44,7 @@ def check_pinned(tls: ssl.SSLObject | ssl.SSLSocket, fingerprint: bytes) -> None
         raise ConnectionAbortedError("not the certificate that was announced")
 
 
-class TlsStream(Stream):
+class TlsStream(TcpStream):
     """The server side of a TLS stream, on which `receive` also performs the handshake.
 
     No call leaves readable data inside OpenSSL, so it is enough to poll the socket.
@@ -149,7 +149,7 @@ class TlsStream(Stream):
     def _flush(self) -> bool:
         """Write buffered ciphertext to the socket, and return whether all of it was sent."""
         unsent = self._unsent
-        sent = Stream.send(self, unsent)
+        sent = TcpStream.send(self, unsent)
         self._unsent = memoryview(unsent)[sent:] if sent < len(unsent) else b""
         return sent == len(unsent)
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil, fsum
 from typing import NamedTuple
 
-from tiercluster.tiermap import Places
+from tiercluster.tiermap import RingEntries
 
 SPREAD = 9  # the first choices of a slot, in which domains take turns: three rounds of three
 EXTRA_HOLDERS = 2  # how many more holders than copies a slot may have, to reach another domain
@@ -36,7 +36,7 @@ class _Crowded(NamedTuple):
 class Domains:
     """Spreads the copies of each slot over the zones and hosts of the cluster's nodes."""
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, places: RingEntries) -> None:
         self._index = {place[0]: index for index, place in enumerate(places)}
         self._weights = [weight for _, weight, _, _ in places]
         self._zones = [zone for _, _, zone, _ in places]

@@ -17,8 +17,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
 from tiercluster.operations.operations import UNSTORED as UNSTORED
+from tiercluster.operations.operations import FoundIn as FoundIn
 from tiercluster.operations.operations import Mode as Mode
-from tiercluster.operations.operations import Place as Place
 from tiercluster.operations.operations import Use as Use
 from tiercluster.operations.selectors import EVERYTHING, MAX_SELECTOR_BYTES, selection_of
 from tiercluster.tiermap.types import Address
@@ -74,6 +74,13 @@ class OpKind(IntEnum):
     COPY = 3  # a PUT of an entry that the owner has had before; a full disk may decline it
     RESENT = 4  # a PUT that not every node has confirmed; the replica may have it already
 
+
+# Hot path: replication uses these plain ints, which are faster than looking up an enum member.
+OP_PUT = OpKind.PUT.value
+OP_DROP = OpKind.DROP.value
+OP_TOUCH = OpKind.TOUCH.value
+OP_COPY = OpKind.COPY.value
+OP_RESENT = OpKind.RESENT.value
 
 _LAST_OP_KIND = max(OpKind)
 EVICTION = 2  # the flags of a DROP that only frees room; a delete's say whether its key was there
@@ -367,14 +374,14 @@ class Result:
 class Values(Result):
     """The answer to a read. Each field has one item per key, and the values are in the body.
 
-    ``versions``, ``ttls`` and ``places`` are empty unless `Get.meta` was set.
+    ``versions``, ``ttls`` and ``found_in`` are empty unless `Get.meta` was set.
 
     Attributes:
         sizes: The size of each value. MISS means absent. LEFT_OUT means that the value was not
             read, for lack of room or time, and must be requested again.
         flags: Each value's flags, with the PERSISTENT and COST bits only if `Get.meta` was set.
         ttls: The remaining seconds; None for an entry that never expires.
-        places: The `Place` where each value was found.
+        found_in: The `FoundIn` where each value was found.
         claimed: The version of the placeholder that this read has stored, or 0. May be empty.
     """
 
@@ -382,7 +389,7 @@ class Values(Result):
     flags: bytes
     versions: Int64s = ()
     ttls: Ttls = ()
-    places: bytes = b""
+    found_in: bytes = b""
     claimed: Int64s = ()
 
 
@@ -451,32 +458,32 @@ class ReplicaPage(Result):
     Attributes:
         lacking: The requested slots in which the replica lacks entries.
         slot: The slot in which the next page begins; -1 at the end.
-        word: The position in that slot at which the next page begins.
+        key_hash: The position in that slot at which the next page begins.
         whole: The requested slots that are complete.
     """
 
     keys: ManyKeys
     lacking: Int32s
     slot: int
-    word: Unsigned
+    key_hash: Unsigned
     whole: Int32s = ()
 
 
 @message
-class Offer(Result):
+class VersionsPage(Result):
     """One page of the versions of the entries on a replica's disk; answers `ReplicaVersions`.
 
     Attributes:
         counts: How many of ``versions`` belong to each of ``slots``.
         slot: The slot in which the next page begins; -1 at the end.
-        word: The position in that slot at which the next page begins.
+        key_hash: The position in that slot at which the next page begins.
     """
 
     slots: Int32s
     counts: Int32s
     versions: Int64s
     slot: int
-    word: Unsigned
+    key_hash: Unsigned
 
 
 @message
@@ -1119,7 +1126,8 @@ class Replicate(Fields):
             ``ticket``.
         position: How many bytes the owner has queued for more than one replica so far.
         replicated: The position up to which all replicas have those bytes.
-        kept: The versions from the replica's `Offer` that are current after these operations.
+        kept: The versions from the replica's `VersionsPage` that are current after these
+            operations.
         kept_ttls: The TTL for each of ``kept``.
         kept_spans: Four numbers for each run in ``kept``: the slot, the first and last position in
             that slot, and the count.
@@ -1288,14 +1296,14 @@ class ReplicaKeys(Fields):
 
     Attributes:
         slot: The slot in which the page begins.
-        word: The position in that slot at which the page begins.
+        key_hash: The position in that slot at which the page begins.
         most: The most keys in the page; 0 for the default.
     """
 
     prefix: bytes
     slots: Int32s
     slot: Unsigned
-    word: Unsigned
+    key_hash: Unsigned
     most: Unsigned = 0
 
 
@@ -1305,7 +1313,7 @@ class ReplicaVersions(Fields):
 
     slots: Int32s
     slot: Unsigned
-    word: Unsigned
+    key_hash: Unsigned
 
 
 # --- Kinds ----------------------------------------------------------------------------------------
@@ -1319,7 +1327,7 @@ class Role(IntEnum):
     NODE = auto()
 
 
-class Route(Enum):
+class Handler(Enum):
     """The component of a node that answers a request."""
 
     READ = auto()  # of the request's keys
@@ -1339,7 +1347,7 @@ class Spec(NamedTuple):
     request: type[Fields]
     reply: type[Result]
     role: Role
-    route: Route
+    handler: Handler
 
 
 class Kind(IntEnum):
@@ -1350,44 +1358,44 @@ class Kind(IntEnum):
     with request id 0.
     """
 
-    GET = 1, Get, Values, Role.CLIENT, Route.READ
-    STORE = 2, Store, Stored, Role.CLIENT, Route.WRITE
-    DELETE = 3, Delete, Flags, Role.CLIENT, Route.WRITE
-    INCR = 4, Incr, Counter, Role.CLIENT, Route.WRITE
-    TOUCH = 5, Touch, Flags, Role.CLIENT, Route.WRITE
-    PEEK = 6, Peek, Peeked, Role.CLIENT, Route.READ
-    SCAN = 7, Scan, Page, Role.CLIENT, Route.READ_ALL
-    DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
-    INSPECT = 10, Inspect, Values, Role.NODE, Route.READ
-    FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
-    MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
-    RETIRE = 16, Retire, Flags, Role.NODE, Route.WRITE
-    RECLAIM = 17, Reclaim, Count, Role.CLIENT, Route.ENGINE
-    HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
-    SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
+    GET = 1, Get, Values, Role.CLIENT, Handler.READ
+    STORE = 2, Store, Stored, Role.CLIENT, Handler.WRITE
+    DELETE = 3, Delete, Flags, Role.CLIENT, Handler.WRITE
+    INCR = 4, Incr, Counter, Role.CLIENT, Handler.WRITE
+    TOUCH = 5, Touch, Flags, Role.CLIENT, Handler.WRITE
+    PEEK = 6, Peek, Peeked, Role.CLIENT, Handler.READ
+    SCAN = 7, Scan, Page, Role.CLIENT, Handler.READ_ALL
+    DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Handler.WRITE_ALL
+    INSPECT = 10, Inspect, Values, Role.NODE, Handler.READ
+    FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Handler.ENGINE
+    MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Handler.ENGINE
+    RETIRE = 16, Retire, Flags, Role.NODE, Handler.WRITE
+    RECLAIM = 17, Reclaim, Count, Role.CLIENT, Handler.ENGINE
+    HELLO = 20, Hello, Welcome, Role.CLIENT, Handler.REPORTS
+    SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Handler.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate
-    PROPOSE = 23, Propose, Decided, Role.ADMIN, Route.CONTROL
-    STATUS = 24, StatusQuery, Report, Role.CLIENT, Route.REPORTS
-    EVENTS = 25, EventsQuery, EventList, Role.CLIENT, Route.REPORTS
-    FAULT = 26, Fault, Ack, Role.ADMIN, Route.ENGINE
-    PROBE = 27, Probe, Report, Role.ADMIN, Route.CONTROL
+    PROPOSE = 23, Propose, Decided, Role.ADMIN, Handler.CONTROL
+    STATUS = 24, StatusQuery, Report, Role.CLIENT, Handler.REPORTS
+    EVENTS = 25, EventsQuery, EventList, Role.CLIENT, Handler.REPORTS
+    FAULT = 26, Fault, Ack, Role.ADMIN, Handler.ENGINE
+    PROBE = 27, Probe, Report, Role.ADMIN, Handler.CONTROL
     RECEIVING = 31, None, Ack
-    USAGE = 37, UsageQuery, Report, Role.CLIENT, Route.ENGINE
-    TOP_KEYS = 38, TopKeysQuery, Report, Role.ADMIN, Route.ENGINE
-    PEER_PING = 40, Ping, Pong, Role.NODE, Route.HEARTBEATS
-    REPLICA_VERSIONS = 41, ReplicaVersions, Offer, Role.NODE, Route.ENGINE
-    REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Route.ENGINE
-    REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE
-    REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
-    BACKFILL = 45, StartBackfill, Ack, Role.NODE, Route.ENGINE
-    PEER_SLOWNESS = 46, SlownessQuery, SlownessReply, Role.NODE, Route.ENGINE
-    PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
-    DROP_VALUES = 50, DropValues, Ack, Role.NODE, Route.ENGINE
-    NOTE_READS = 51, NoteReads, Ack, Role.NODE, Route.ENGINE
-    ROWS_EVICTED = 52, RowsEvicted, Ack, Role.NODE, Route.ENGINE
-    OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Route.ENGINE
-    WANT_ROWS = 54, WantRows, Ack, Role.NODE, Route.ENGINE
-    HAS_FETCHED = 55, HasFetched, Ack, Role.NODE, Route.ENGINE
+    USAGE = 37, UsageQuery, Report, Role.CLIENT, Handler.ENGINE
+    TOP_KEYS = 38, TopKeysQuery, Report, Role.ADMIN, Handler.ENGINE
+    PEER_PING = 40, Ping, Pong, Role.NODE, Handler.HEARTBEATS
+    REPLICA_VERSIONS = 41, ReplicaVersions, VersionsPage, Role.NODE, Handler.ENGINE
+    REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Handler.ENGINE
+    REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Handler.ENGINE
+    REPLICATE = 44, Replicate, Confirmed, Role.NODE, Handler.ENGINE
+    BACKFILL = 45, StartBackfill, Ack, Role.NODE, Handler.ENGINE
+    PEER_SLOWNESS = 46, SlownessQuery, SlownessReply, Role.NODE, Handler.ENGINE
+    PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Handler.HEARTBEATS
+    DROP_VALUES = 50, DropValues, Ack, Role.NODE, Handler.ENGINE
+    NOTE_READS = 51, NoteReads, Ack, Role.NODE, Handler.ENGINE
+    ROWS_EVICTED = 52, RowsEvicted, Ack, Role.NODE, Handler.ENGINE
+    OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Handler.ENGINE
+    WANT_ROWS = 54, WantRows, Ack, Role.NODE, Handler.ENGINE
+    HAS_FETCHED = 55, HasFetched, Ack, Role.NODE, Handler.ENGINE
 
     reply: type[Result]
     spec: Spec | None
@@ -1403,12 +1411,12 @@ class Kind(IntEnum):
 KINDS = {kind: kind.spec for kind in Kind if kind.spec}  # those that have requests
 
 
-def kinds_for(*routes: Route) -> frozenset[Kind]:
+def kinds_for(*handlers: Handler) -> frozenset[Kind]:
     """Return the kinds of requests that any of these components answers."""
-    return frozenset(kind for kind, spec in KINDS.items() if spec.route in routes)
+    return frozenset(kind for kind, spec in KINDS.items() if spec.handler in handlers)
 
 
-WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
+WRITES = kinds_for(Handler.WRITE, Handler.WRITE_ALL)
 # These writes are idempotent. Clients and nodes never apply any other write twice, except a plain
 # SET, which has rules of its own (`node.shard.retries`).
 REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind.RETIRE))

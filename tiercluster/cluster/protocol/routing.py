@@ -36,7 +36,7 @@ from tiercluster.tiermap import (
     TIERS,
     Member,
     NodeState,
-    Places,
+    RingEntries,
     Tier,
     TierMap,
     TierRef,
@@ -84,7 +84,7 @@ class Ring:
         Raises:
             ValueError: An id is repeated, or a weight is not positive.
         """
-        self.nodes: Places = tuple(sorted([(*n, 0, 0) if len(n) == 2 else n for n in nodes]))
+        self.nodes: RingEntries = tuple(sorted([(*n, 0, 0) if len(n) == 2 else n for n in nodes]))
         if len({node for node, _, _, _ in self.nodes}) < len(self.nodes):
             raise ValueError("a node appears twice in the ring")
         if not all(weight > 0 for _, weight, _, _ in self.nodes):
@@ -126,7 +126,7 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 
 @lru_cache(CACHED_RINGS)
-def _choices(nodes: Places) -> Choices:
+def _choices(nodes: RingEntries) -> Choices:
     """Compute, for every slot, the order in which the nodes are preferred to store it.
 
     The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
@@ -150,12 +150,12 @@ def _choices(nodes: Places) -> Choices:
 
 
 @lru_cache(CACHED_RINGS)
-def _domains(nodes: Places) -> Domains | None:
+def _domains(nodes: RingEntries) -> Domains | None:
     """Return the nodes' zones and hosts; None if they make no difference to key placement."""
     return Domains(nodes) if any(host for _, _, _, host in nodes) else None
 
 
-def _columns(nodes: Places) -> Iterable[Sequence[float]]:
+def _columns(nodes: RingEntries) -> Iterable[Sequence[float]]:
     """Yield each node's rendezvous scores for all slots."""
     has_equal_weights = len({weight for _, weight, _, _ in nodes}) == 1
     for node, weight, _, _ in nodes:
@@ -204,7 +204,7 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 
 @lru_cache(CACHED)
-def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
+def _best(nodes: RingEntries, among: frozenset[str], count: int) -> Choices:
     """Return each slot's ``count`` most preferred nodes in ``among``; memoized.
 
     A slot gets up to EXTRA_HOLDERS more nodes if that reaches another zone or host.
@@ -222,7 +222,7 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
 
 @lru_cache(CACHED)
 def _with_stand_ins(
-    nodes: Places, among: frozenset[str], count: int, unplaced: frozenset[str]
+    nodes: RingEntries, among: frozenset[str], count: int, unplaced: frozenset[str]
 ) -> Choices:
     """Return each slot's nodes, adding substitutes for those whose disk is out of service.
 
@@ -246,7 +246,7 @@ def _with_stand_ins(
 
 
 @lru_cache(CACHED)
-def _owners(nodes: Places, serving: frozenset[str]) -> tuple[str | None, ...]:
+def _owners(nodes: RingEntries, serving: frozenset[str]) -> tuple[str | None, ...]:
     return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
 
 

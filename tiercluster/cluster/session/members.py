@@ -139,7 +139,7 @@ class Members:
         self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
         # By link, the id and send time of the request that is measuring the round trip.
         self._sent_at: dict[Link, tuple[int, float]] = {}
-        self._strangers: set[str] = set()  # addresses where another cluster answered last
+        self._foreign_addresses: set[str] = set()  # addresses where another cluster answered last
         self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
         self._choose_by = math.inf  # when to stop waiting for further seeds
         self._needed_by = math.inf  # when a waiting call has used half of its time
@@ -279,13 +279,13 @@ class Members:
             self._offer(link, tier_map)
             return
         if is_foreign := _is_other_history(welcome, tier_map, self.feed.router.tier_map):
-            self._strangers.add(link.address)
+            self._foreign_addresses.add(link.address)
             if not self._may_switch(link, tier_map):
                 self._close(link)
                 self.open_more()
                 return
-            self._strangers.clear()
-        self._strangers.discard(link.address)
+            self._foreign_addresses.clear()
+        self._foreign_addresses.discard(link.address)
         self.feed.use(tier_map, another_cluster=is_foreign)
         self._check_node(link)
 
@@ -296,7 +296,9 @@ class Members:
         address comes from our old map, and may have been reassigned.
         """
         ours = self.feed.cluster
-        if any(other.cluster == ours for other in self if other.address not in self._strangers):
+        if any(
+            other.cluster == ours for other in self if other.address not in self._foreign_addresses
+        ):
             return False
         is_named = tier_map.identity == ours or link.address in list(self._seeds)
         return is_named and all(map(self._is_gone, self._up_addresses()))
@@ -363,7 +365,7 @@ class Members:
     def _is_gone(self, address: str) -> bool:
         """Return whether nobody answers at a member's address, or another cluster does."""
         link = self.links.get(address)
-        return address in self._strangers or (link is not None and link.failed_at > 0)
+        return address in self._foreign_addresses or (link is not None and link.failed_at > 0)
 
     # --- the map --------------------------------------------------------------------------------
 

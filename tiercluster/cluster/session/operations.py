@@ -151,7 +151,7 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
     n = len(subset)
     metas = n if operation.meta else 0
     lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
-    check(lengths == [n, n, metas, metas] and len(fields.places) == metas, "sizes of values")
+    check(lengths == [n, n, metas, metas] and len(fields.found_in) == metas, "sizes of values")
     datas = cut(reply.body, fields.sizes)
     is_whole = LEFT_OUT not in fields.sizes
     if not is_whole:
@@ -164,9 +164,9 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
             operation.datas[i] = data
             operation.flags[i] = flag
     if operation.meta:
-        columns = datas, fields.flags, fields.versions, fields.ttls, fields.places
-        for i, data, flags, version, ttl, place in zip(subset, *columns, strict=True):
-            operation.fill(i, data, flags, version, ttl, place, operation.answered_by)
+        columns = datas, fields.flags, fields.versions, fields.ttls, fields.found_in
+        for i, data, flags, version, ttl, found_in in zip(subset, *columns, strict=True):
+            operation.fill(i, data, flags, version, ttl, found_in, operation.answered_by)
     if is_whole:
         return ()
     left = tuple(i for i, size in zip(subset, fields.sizes, strict=True) if size == LEFT_OUT)

@@ -27,10 +27,10 @@ MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a s
 FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
 
 # A stranger has connected with TLS, and has not identified itself yet.
-STRANGER_READ_BYTES = 2048  # at once
-MAX_STRANGERS = 256  # one more takes the place of the oldest
-MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
-STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
+UNAUTHENTICATED_READ_BYTES = 2048  # at once
+MAX_UNAUTHENTICATED = 256  # one more takes the place of the oldest
+MAX_UNAUTHENTICATED_READS = 16  # of one connection; a client needs two or three
+UNAUTHENTICATED_SHARE = 0.1  # of the shard's time, for all of them together
 MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
 
 
@@ -204,10 +204,14 @@ class ConnectionLimits(Generic[C]):
             held[connection.application] += connection.counted_bytes
 
         def blame(connection: C) -> tuple[bool, int, int]:
-            is_large_stranger = (
+            is_large_and_unauthenticated = (
                 not connection.is_identified and connection.counted_bytes > FAIR_BYTES
             )
-            return is_large_stranger, held[connection.application], connection.counted_bytes
+            return (
+                is_large_and_unauthenticated,
+                held[connection.application],
+                connection.counted_bytes,
+            )
 
         return sorted(
             [connection for connection in self._open if connection.counted_bytes],
@@ -227,7 +231,7 @@ class ConnectionLimits(Generic[C]):
                 self._drop(connection, "not_reading" if is_identified else "unknown")
 
 
-class Strangers(Generic[C]):
+class UnauthenticatedConnections(Generic[C]):
     """Limits the time spent on a port's unauthenticated connections.
 
     Otherwise a flood of handshakes could starve the shard.
@@ -242,7 +246,7 @@ class Strangers(Generic[C]):
 
     @property
     def is_full(self) -> bool:
-        return len(self._reads) >= MAX_STRANGERS
+        return len(self._reads) >= MAX_UNAUTHENTICATED
 
     @property
     def oldest(self) -> C | None:
@@ -255,9 +259,9 @@ class Strangers(Generic[C]):
         self._reads.pop(connection, None)
 
     def may_read(self, connection: C) -> bool:
-        """Count a read from an unauthenticated connection; False above MAX_STRANGER_READS."""
+        """Count a read from the connection, and return whether it is still within its limit."""
         self._reads[connection] += 1
-        return self._reads[connection] <= MAX_STRANGER_READS
+        return self._reads[connection] <= MAX_UNAUTHENTICATED_READS
 
     def spend(self, seconds: float, now: float) -> None:
         """Charge time spent on an unauthenticated connection, which postpones serving the next.
@@ -265,8 +269,8 @@ class Strangers(Generic[C]):
         Such connections get a fixed fraction of the thread's time. At most PORT_TURN_S of unused
         time is saved up.
         """
-        earliest = now - PORT_TURN_S / STRANGER_SHARE
-        self.due = max(self.due, earliest) + max(seconds, MIN_STEP_S) / STRANGER_SHARE
+        earliest = now - PORT_TURN_S / UNAUTHENTICATED_SHARE
+        self.due = max(self.due, earliest) + max(seconds, MIN_STEP_S) / UNAUTHENTICATED_SHARE
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------

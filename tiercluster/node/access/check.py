@@ -23,13 +23,13 @@ from tiercluster.cluster.protocol.messages import (
     Fields,
     FindParts,
     Get,
+    Handler,
     Kind,
     MovePart,
     Propose,
     Refusal,
     Request,
     Role,
-    Route,
     Sender,
     Status,
     Subscribe,
@@ -79,8 +79,8 @@ def _guarded_prefix(selector: bytes) -> bytes:
 
 # Every kind that an application may send.
 NEEDS: dict[Kind, Callable[[Any], Need]] = {
-    **dict.fromkeys(kinds_for(Route.READ), lambda read: (_READ, read.keys)),
-    **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
+    **dict.fromkeys(kinds_for(Handler.READ), lambda read: (_READ, read.keys)),
+    **dict.fromkeys(kinds_for(Handler.WRITE), lambda write: (_WRITE, write.keys)),
     Kind.STORE: lambda store: (_WRITE, store.keys + store.attached_keys),
     Kind.SCAN: lambda scan: (_READ, (scan.prefix,)),
     Kind.DELETE_PREFIX: lambda delete: (_WRITE, (_guarded_prefix(delete.selector),)),

@@ -23,7 +23,7 @@ from .directory import NAME
 REPORT_S = 0.25  # between two reports
 
 
-class Work(NamedTuple):
+class Activity(NamedTuple):
     """What the cold process is doing at one moment.
 
     Attributes:
@@ -51,7 +51,7 @@ class ActivityReporter:
     def __init__(
         self,
         directory: str,
-        work: Callable[[], Work],
+        work: Callable[[], Activity],
         stall_s: Callable[[], float],
         send: Callable[[ColdActivity], None],
     ) -> None:

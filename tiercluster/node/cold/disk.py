@@ -2,7 +2,8 @@
 
 The kernel would take all of it at once, and a small read or a sync would wait behind it for
 seconds. So written data is flushed one range at a time (`Flusher`), and only a few large reads are
-at the disk together (`Turns`). ScyllaDB's I/O scheduler keeps its queue for the same reason.
+at the disk together (`FairSemaphore`). ScyllaDB's I/O scheduler keeps its queue for the same
+reason.
 
 Disk errors are raised as OSError.
 """
@@ -28,7 +29,7 @@ class Damaged(Exception):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Operation:
+class DiskOperation:
     """One piece of I/O that a thread is carrying out.
 
     Attributes:
@@ -44,13 +45,13 @@ class Operations:
     """The I/O that the threads of the cold process have under way. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._under_way: set[Operation] = set()
+        self._under_way: set[DiskOperation] = set()
         self._has_begun = threading.Event()
 
     @contextmanager
     def running(self, *, is_bulk: bool = False) -> Iterator[None]:
         """List the calling thread's I/O for as long as the block runs."""
-        operation = Operation(threading.get_native_id(), is_bulk)
+        operation = DiskOperation(threading.get_native_id(), is_bulk)
         self._under_way.add(operation)
         if not self._has_begun.is_set():
             self._has_begun.set()
@@ -59,7 +60,7 @@ class Operations:
         finally:
             self._under_way.remove(operation)
 
-    def under_way(self) -> set[Operation]:
+    def under_way(self) -> set[DiskOperation]:
         return self._under_way.copy()
 
     def wait_for_any(self, timeout_s: float | None = None) -> bool:
@@ -157,7 +158,7 @@ class Flusher:
             return None
 
 
-class Turns:
+class FairSemaphore:
     """A semaphore for MAX_READS holders that serves its waiters in order, as Python's does not.
 
     Attributes:

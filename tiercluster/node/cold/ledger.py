@@ -23,7 +23,7 @@ from struct import Struct
 
 from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
-from tiercluster.node.common.blocks import KEY_AT, Packer, Record, front_for
+from tiercluster.node.common.blocks import KEY_AT, Packer, Record, preamble_for
 from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
@@ -256,12 +256,12 @@ class LedgerTables:
 
         A row that the commit replaces stays, or a crash would leave its key without any value.
         """
-        words = {put.word for put in commit.puts}
+        key_hashes = {put.key_hash for put in commit.puts}
         some = ", ".join(f"{id:d}" for id in ids)
         with self._connection:
             self._run("BEGIN")
             rows = self._run(f"SELECT id, word FROM entries WHERE id IN ({some})").fetchall()
-            self._delete([id for id, word in rows if word not in words])
+            self._delete([id for id, key_hash in rows if key_hash not in key_hashes])
 
     def _columns(self, record: Record) -> _Columns:
         """Encode an entry as the values of the SQL columns ``head``, ``key`` and ``block``.
@@ -269,8 +269,8 @@ class LedgerTables:
         The head is the entry's metadata with a checksum, which also covers the key. The block is
         the whole entry with its value.
         """
-        front = front_for(record)
-        head = front[:KEY_AT] + front[KEY_AT + len(record.key) :]
+        preamble = preamble_for(record)
+        head = preamble[:KEY_AT] + preamble[KEY_AT + len(record.key) :]
         return head, record.key, self._packer.pack([record])
 
     def _removed(self, *, is_evicted: bool) -> Removed:
@@ -401,8 +401,10 @@ class LedgerTables:
         ranks = []
         with closing(self._run(query, values)) as rows:
             while most > 0 and self._may_remove and (row := rows.fetchone()):
-                id, word, row_key, size_bytes, *rank = row
-                removed.append((id, word, row_key if type(row_key) is bytes else b"", is_eviction))
+                id, key_hash, row_key, size_bytes, *rank = row
+                removed.append(
+                    (id, key_hash, row_key if type(row_key) is bytes else b"", is_eviction)
+                )
                 ranks.append(Rank(*rank))
                 most -= size_bytes
                 self._bytes_left -= size_bytes

@@ -22,7 +22,7 @@ from operator import attrgetter
 import xxhash
 
 from tiercluster.common.files import write_all
-from tiercluster.node.common.blocks import LARGE_BYTES, MAX_FRONT_BYTES, Buffer, front_bytes
+from tiercluster.node.common.blocks import LARGE_BYTES, MAX_PREAMBLE_BYTES, Buffer, preamble_bytes
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import read_cached
 
@@ -35,7 +35,7 @@ MAX_SEGMENT_BYTES = 64 * 2**20
 MAX_OPEN = 256  # the most segment files that are kept open
 SYNC_BYTES = 2**20  # bytes per flush; on a slow disk, a write waits for about this much
 HEADER = struct.Struct("=IIQQ")  # checksum of the start, length, number, checksum
-START_BYTES = HEADER.size + MAX_FRONT_BYTES  # read when only key and metadata are needed
+START_BYTES = HEADER.size + MAX_PREAMBLE_BYTES  # read when only key and metadata are needed
 MAX_OFFSET = 2**32 - 1  # a segment's table has four bytes for it
 NOWHERE = 2**64  # above every number
 
@@ -78,7 +78,7 @@ def _content_of(stored: Buffer, number: int, size: int, seed: int) -> Buffer:
 
 
 def _start_checksum(number: int, content: Buffer, seed: int) -> int:
-    return _checksum(number, memoryview(content)[:MAX_FRONT_BYTES], seed) % 2**32
+    return _checksum(number, memoryview(content)[:MAX_PREAMBLE_BYTES], seed) % 2**32
 
 
 def _checksum(number: int, content: Buffer, seed: int) -> int:
@@ -377,7 +377,7 @@ class BlockLog:
         if len(stored) != wanted:
             raise Damaged("truncated")
         content = _content_of(self._faults.after_read(stored), number, size, self._seed)
-        if wanted < size and not front_bytes(content):  # a block of several entries
+        if wanted < size and not preamble_bytes(content):  # a block of several entries
             return self._read(number, location)
         return content
 

@@ -53,7 +53,7 @@ from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
 
 from .directory import NAME
-from .disk import Flusher, Operations, Turns
+from .disk import FairSemaphore, Flusher, Operations
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
@@ -91,7 +91,7 @@ class PartWorkers:
         self.send = send
         self.faults = Faults(self._delay)
         self.flusher = Flusher(operations)
-        self.turns = Turns()
+        self.read_semaphore = FairSemaphore()
         self.idle = _idle_channels()
         self._in_order = ThreadPoolExecutor(1, "parts")
         self._syncing = ThreadPoolExecutor(1, "syncs")
@@ -314,7 +314,11 @@ class _Transfer:
     @property
     def queue_moves(self) -> int:
         """Counts the work that the disk has finished, of the kind that this transfer has."""
-        return self._workers.flusher.flushes if self._order.is_write else self._workers.turns.ended
+        return (
+            self._workers.flusher.flushes
+            if self._order.is_write
+            else self._workers.read_semaphore.ended
+        )
 
     def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
         """Count one check of the watchdog: ask the caller to wait, or abort after too long a wait.
@@ -485,11 +489,11 @@ class _Transfer:
     @contextmanager
     def _in_turn(self, file: PartFile, start: int, size_bytes: int) -> Iterator[None]:
         """Wait for a turn to read, unless the bytes are in the page cache."""
-        turns = self._workers.turns
-        if turns.is_full and is_cached(file.descriptor, start, size_bytes):
+        read_semaphore = self._workers.read_semaphore
+        if read_semaphore.is_full and is_cached(file.descriptor, start, size_bytes):
             yield
             return
-        with turns.taken() as turn:
+        with read_semaphore.taken() as turn:
             with self._in_step(_Step.IN_LINE):
                 while not turn.wait(WATCH_S):
                     self._check_interrupted()

@@ -58,7 +58,7 @@ from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
-from .activity import ActivityReporter, Work
+from .activity import Activity, ActivityReporter
 from .cold_store import ColdStore
 from .disk import Operations
 from .frames import ColdFrameReader, Message, decode, encode, send
@@ -146,10 +146,10 @@ class ColdWorker:
         self._carry_out(command)
         return True
 
-    def _work(self) -> Work:
+    def _work(self) -> Activity:
         bulk = [operation for operation in self._operations.under_way() if operation.is_bulk]
         at_network = self._parts.at_network if self._parts else 0
-        return Work(len(self._unanswered), at_network, frozenset(bulk))
+        return Activity(len(self._unanswered), at_network, frozenset(bulk))
 
     def _wait(self, source: socket, timeout_s: float) -> bool:
         """Whether this socket is readable, or becomes so in time; EOFError if the node is gone."""

@@ -6,7 +6,7 @@ The method says whether the rest is compressed, and seeds the checksum. An entry
 (version, flags, length of the key), its key and its value.
 
 A large entry has a block of its own, which is preceded by a *front*: a small block of the same
-entry without its value (`head_of`). Whoever wants only keys reads and verifies only the front.
+entry without its value (`head_of`). Whoever wants only keys reads and verifies only the preamble.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ SAMPLED_BYTES = 64 * 2**10  # a larger block is sampled to choose between the tw
 SAMPLE_STEP = 31  # a prime, so that the sample meets each byte of an array's items
 MIN_SAVING = 8  # a block that shrinks by less than 1 / MIN_SAVING is not worth decompressing
 MAX_ENTRIES = 64  # so that an ordinal fits in 6 bits
-LARGE_BYTES = 12 * 2**10  # an entry above this size gets a front
-MAX_FRONT_BYTES = 2304  # enough for the longest key and the longest head
+LARGE_BYTES = 12 * 2**10  # an entry above this size gets a preamble
+MAX_PREAMBLE_BYTES = 2304  # enough for the longest key and the longest head
 _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
 _STORED = b"\0"
 _PACKED = b"\1"
-_FRONT = b"\2"
+_PREAMBLE = b"\2"
 _CHECK_BYTES = 8
 _PLAIN_AT = _CHECK_BYTES + 1
-_FRONT_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
-KEY_AT = _FRONT_START.size + _HEAD_BYTES  # in a front
+_PREAMBLE_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
+KEY_AT = _PREAMBLE_START.size + _HEAD_BYTES  # in a preamble
 _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
@@ -73,12 +73,12 @@ class Packer:
         """Pack 1 to MAX_ENTRIES records into a block, compressed if that saves enough."""
         plain = _joined(records)
         is_large = len(records) == 1 and len(plain) > LARGE_BYTES
-        front = front_for(records[0]) if is_large else b""
+        preamble = preamble_for(records[0]) if is_large else b""
         # Coding the bytes of noisy floats takes 2 ms for each MB, and saves too little to be kept.
         is_noisy = len(plain) > SAMPLED_BYTES and not _shrunk(plain[::SAMPLE_STEP], self._packer)
         if packed := _shrunk(plain, self._repeats_packer if is_noisy else self._packer):
-            return b"".join((front, xxh3_64_digest(packed, 1), _PACKED, packed))
-        return b"".join((front, xxh3_64_digest(plain, 0), _STORED, plain))
+            return b"".join((preamble, xxh3_64_digest(packed, 1), _PACKED, packed))
+        return b"".join((preamble, xxh3_64_digest(plain, 0), _STORED, plain))
 
     def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
         """Verify and decompress a block of cache entries.
@@ -91,7 +91,7 @@ class Packer:
         """
         if not is_intact(block, heads):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
-        start = front_bytes(block)
+        start = preamble_bytes(block)
         if heads and start:
             return block[_PLAIN_AT:start]
         rest = block[start + _PLAIN_AT :]
@@ -138,22 +138,22 @@ def _shrunk(plain: bytes, packer: zstandard.ZstdCompressor) -> bytes | None:
     return packed if len(packed) < len(plain) - len(plain) // MIN_SAVING else None
 
 
-def front_for(record: Record) -> bytes:
+def preamble_for(record: Record) -> bytes:
     """Encode an entry's key and metadata as a small block that can be read without the value.
 
     This block is called the entry's front. The key begins at offset KEY_AT.
     """
     key, version, flags, value = record
     plain = _joined([(key, version, flags, head_of(value, flags))])
-    return b"".join((xxh3_64_digest(plain, 2), _FRONT, plain))
+    return b"".join((xxh3_64_digest(plain, 2), _PREAMBLE, plain))
 
 
-def front_bytes(block: Buffer) -> int:
+def preamble_bytes(block: Buffer) -> int:
     """Return the size of the block's leading section of key and metadata; 0 if it has none."""
-    if len(block) < _FRONT_START.size:
+    if len(block) < _PREAMBLE_START.size:
         return 0
-    method, _, entry_bytes = _FRONT_START.unpack_from(block)
-    return _FRONT_START.size + entry_bytes if method == _FRONT else 0
+    method, _, entry_bytes = _PREAMBLE_START.unpack_from(block)
+    return _PREAMBLE_START.size + entry_bytes if method == _PREAMBLE else 0
 
 
 def read_bytes(size_bytes: int, heads: bool) -> int:
@@ -167,10 +167,10 @@ def is_intact(block: Buffer, heads: bool = False) -> bool:
     With ``heads``, if the block has a leading section of key and metadata, only that is verified.
     """
     view = memoryview(block)
-    front = front_bytes(block)
-    if not front:
+    preamble = preamble_bytes(block)
+    if not preamble:
         return _matches(view)
-    return _matches(view[:front]) and (heads or _matches(view[front:]))
+    return _matches(view[:preamble]) and (heads or _matches(view[preamble:]))
 
 
 def _matches(block: memoryview) -> bool:

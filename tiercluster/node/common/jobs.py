@@ -61,12 +61,12 @@ class Work(Enum):
     APART = auto()
 
 
-class Turn(NamedTuple):
+class ScheduledJob(NamedTuple):
     """A job's place in the `Schedule`.
 
     Attributes:
         is_brief: The job also runs in brief ticks. Without this it runs only in whole ticks, which
-            may be `WHOLE_TICK_S` apart unless its ``work`` is a TASK.
+            may be `FULL_TICK_S` apart unless its ``work`` is a TASK.
         is_paused: Tells, given the time, whether a whole tick must skip the job. Such a job must
             not override `Job.is_ready`, or the shard would spin during the pause.
     """
@@ -80,23 +80,23 @@ class Turn(NamedTuple):
 class Schedule(Job):
     """Runs jobs in a fixed order, and answers for all of them together."""
 
-    def __init__(self, turns: Sequence[Turn]) -> None:
-        self._turns = turns
+    def __init__(self, scheduled_jobs: Sequence[ScheduledJob]) -> None:
+        self._scheduled_jobs = scheduled_jobs
         # These two are asked after most requests, so they leave out the jobs that always say no.
-        asked = [turn.job for turn in turns if turn.work is not Work.APART]
+        asked = [scheduled.job for scheduled in scheduled_jobs if scheduled.work is not Work.APART]
         self._may_be_busy = [job for job in asked if type(job).is_busy is not Job.is_busy]
         self._may_be_ready = [job for job in asked if type(job).is_ready is not Job.is_ready]
 
     def tick(self, now: float) -> None:
-        for turn in self._turns:
-            if not (turn.is_paused and turn.is_paused(now)):
-                turn.job.tick(now)
+        for scheduled in self._scheduled_jobs:
+            if not (scheduled.is_paused and scheduled.is_paused(now)):
+                scheduled.job.tick(now)
 
     def tick_briefly(self, now: float) -> None:
         """Run only the deadlines and the repair of missing copies."""
-        for turn in self._turns:
-            if turn.is_brief:
-                turn.job.tick(now)
+        for scheduled in self._scheduled_jobs:
+            if scheduled.is_brief:
+                scheduled.job.tick(now)
 
     @property
     def is_busy(self) -> bool:
@@ -105,7 +105,7 @@ class Schedule(Job):
     @property
     def allows_brief_tick(self) -> bool:
         """Whether brief ticks are enough for all the `Work` that is under way."""
-        under_way = {turn.work for turn in self._turns if turn.job.is_busy}
+        under_way = {scheduled.work for scheduled in self._scheduled_jobs if scheduled.job.is_busy}
         if Work.TASK in under_way:
             return False
         return Work.REPAIR in under_way or Work.TRANSFER not in under_way
@@ -114,8 +114,10 @@ class Schedule(Job):
         return any(job.is_ready(now) for job in self._may_be_ready)
 
     def held_up(self, seconds: float) -> None:
-        for turn in self._turns:
-            turn.job.held_up(seconds)
+        for scheduled in self._scheduled_jobs:
+            scheduled.job.held_up(seconds)
 
     def counters(self) -> Counters:
-        return tuple(counter for turn in self._turns for counter in turn.job.counters())
+        return tuple(
+            counter for scheduled in self._scheduled_jobs for counter in scheduled.job.counters()
+        )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.cluster.protocol.messages import Recipient
-from tiercluster.tiermap import MapState, Member, NodeState, are_strangers, encode_map
+from tiercluster.tiermap import MapState, Member, NodeState, are_different_clusters, encode_map
 
 SPREAD_S = 3.0  # how long members that are short of CPU time may take to apply a new map
 
@@ -63,7 +63,7 @@ class MapView:
         if not recipient:
             return False
         node, founded = recipient
-        return node != self.node or are_strangers(founded, self.map.founded)
+        return node != self.node or are_different_clusters(founded, self.map.founded)
 
     def is_spreading(self, now: float) -> bool:
         """Return whether this map is so new that healthy members may not have applied it yet."""

@@ -236,7 +236,7 @@ class ColdReady:
 
 
 @dataclass(frozen=True, slots=True)
-class ArrearsFound:
+class MissedChangesFound:
     """The node can resume its ledger even if the disk does not open. See `ColdReady`."""
 
     ledger_map: TierMap
@@ -307,15 +307,16 @@ class ShardStats:
 class StoreClosed:
     """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
 
-    The shell must save the encoded ``arrears``, if any. ``losses`` is the final `ShardTurn.lost`.
-    ``has_marker`` says that the disk was closed cleanly. The other fields are those of `NodeSaved`.
+    The shell must save the encoded ``missed_changes``, if any. ``losses`` is the final
+    `ShardTurn.lost`. ``has_marker`` says that the disk was closed cleanly. The other fields are
+    those of `NodeSaved`.
     """
 
     entries: int
     lost: int
     complete_in: int = 0
     is_replicated: bool = False
-    arrears: bytes = b""
+    missed_changes: bytes = b""
     losses: tuple[tuple[Loss, int], ...] = ()
     has_marker: bool = False
 
@@ -341,7 +342,7 @@ ShardReport = (
     | DrainDone
     | ColdAwaited
     | ColdReady
-    | ArrearsFound
+    | MissedChangesFound
     | ServingChanged
     | ShardStats
     | StoreClosed

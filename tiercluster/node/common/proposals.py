@@ -44,7 +44,7 @@ class Proposal:
 
 
 @dataclass(frozen=True, slots=True)
-class Decided:
+class DecidedProposal:
     """A command that this node has proposed, with the outcome that it had once it was committed."""
 
     subject: str
@@ -87,7 +87,7 @@ class Proposer:
         reports = (c for c in commands if isinstance(c, ReportUnreachable))
         return frozenset(node for report in reports for node, _ in report.about)
 
-    def applied(self, state: MapState, now: float) -> list[Decided]:
+    def applied(self, state: MapState, now: float) -> list[DecidedProposal]:
         """Return this node's pending commands whose outcomes appear in the new cluster state.
 
         Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
@@ -99,7 +99,7 @@ class Proposer:
             if subject is not None:
                 done = self._in_flight.pop(subject)
                 self._pauses[subject] = (done.key, now + PAUSE_S[outcome.code])
-                decided.append(Decided(subject, done.command, outcome))
+                decided.append(DecidedProposal(subject, done.command, outcome))
         if state.outcomes:
             self._last_seen = state.outcomes[-1].command_id
         return decided

@@ -29,12 +29,12 @@ from math import inf
 from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
-    ArrearsFound,
     ClusterHeard,
     ColdAwaited,
     ColdReady,
     ConsensusReport,
     DrainDone,
+    MissedChangesFound,
     PingReceived,
     Probed,
     ProbeDenied,
@@ -60,7 +60,7 @@ from tiercluster.tiermap import (
     RecoverVoters,
     Tier,
     TierMap,
-    are_strangers,
+    are_different_clusters,
     encode_command,
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, LearnerStatus, Superseded
@@ -248,7 +248,9 @@ class Coordinator:
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(_log_line(event))
         match event:
-            case Applied(state) if are_strangers(state.map.founded, self._state.map.founded):
+            case Applied(state) if are_different_clusters(
+                state.map.founded, self._state.map.founded
+            ):
                 self._actions += self._lifecycle.superseded("the voters", now)
             case Superseded(voters):
                 self._actions += self._lifecycle.superseded(", ".join(voters), now)
@@ -281,8 +283,8 @@ class Coordinator:
                 self._lifecycle.awaits_cold_until = until
             case ColdReady():
                 self._lifecycle.cold = event
-            case ArrearsFound():
-                self._lifecycle.arrears = event
+            case MissedChangesFound():
+                self._lifecycle.missed_changes = event
             case ShardStats():
                 self._log_dropped(event)
                 self._log_slow_disk(event)

@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
     NodeState,
     TierMap,
     Voters,
-    are_strangers,
+    are_different_clusters,
     listed,
     process_of,
 )
@@ -245,13 +245,13 @@ class Identity:
         self._barriers = 0
         self._log_at = now + WAITING_S
         # For each of `strangers`, the member's incarnation when the other cluster answered.
-        self._stranger_incarnations: dict[str, str] = {}
+        self._foreign_incarnations: dict[str, str] = {}
         self.refusal = ""
         self.rollback: SplitBrainDetected | None = None
 
     @property
     def strangers(self) -> tuple[str, ...]:
-        return tuple(sorted(self._stranger_incarnations))
+        return tuple(sorted(self._foreign_incarnations))
 
     def allows_join(self, tier_map: TierMap, now: float) -> bool:
         """Return whether this node may join: its Raft log must not be suspected of being outdated.
@@ -268,9 +268,9 @@ class Identity:
 
     def use_map(self, tier_map: TierMap) -> None:
         """Stop reporting a foreign cluster at a member's address once it rejoins or is removed."""
-        self._stranger_incarnations = {
+        self._foreign_incarnations = {
             node: incarnation
-            for node, incarnation in self._stranger_incarnations.items()
+            for node, incarnation in self._foreign_incarnations.items()
             if (member := tier_map.member(node))
             and member.incarnation == incarnation
             and member.state is not NodeState.LEFT
@@ -293,8 +293,8 @@ class Identity:
                 self._check = _Check(seen, tier_map.voters_since, self._next_barrier_id())
         elif info.expects:
             self._sender = max(self._sender or info, info, key=_rank)
-        elif are_strangers(tier_map.founded, info.founded):
-            return self._stranger_answered(event.member, tier_map)
+        elif are_different_clusters(tier_map.founded, info.founded):
+            return self._note_foreign_node(event.member, tier_map)
         return []
 
     @staticmethod
@@ -311,12 +311,12 @@ class Identity:
         self._barriers += 1
         return f"{self._process_id}/check/{self._barriers}"
 
-    def _stranger_answered(self, node: str, tier_map: TierMap) -> list[Action]:
+    def _note_foreign_node(self, node: str, tier_map: TierMap) -> list[Action]:
         """Record and log, once, that another cluster answers at this member's address."""
         member = tier_map.member(node)
-        if member is None or member.state is NodeState.LEFT or node in self._stranger_incarnations:
+        if member is None or member.state is NodeState.LEFT or node in self._foreign_incarnations:
             return []
-        self._stranger_incarnations[node] = member.incarnation
+        self._foreign_incarnations[node] = member.incarnation
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
     def barrier_done(self, done: BarrierDone, tier_map: TierMap) -> list[Action]:
@@ -381,7 +381,7 @@ class Identity:
             return
         if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
             self._refuse(NOT_FOUNDED, sender.address)
-        elif is_outranked and are_strangers(tier_map.founded, sender.founded):
+        elif is_outranked and are_different_clusters(tier_map.founded, sender.founded):
             self._refuse(STRANGER, sender.address)
 
     def _refuse(self, text: str, sender: str) -> None:

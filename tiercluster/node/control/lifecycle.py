@@ -24,10 +24,10 @@ from collections.abc import Container, Iterable, Sequence
 from enum import StrEnum
 
 from tiercluster.node.common.messages import (
-    ArrearsFound,
     ColdReady,
     Dismiss,
     HandOver,
+    MissedChangesFound,
     ShardTurn,
     StopServing,
     StoreClosed,
@@ -59,7 +59,9 @@ REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
-ARREARS_WAIT_S = 5.0  # the longest wait for a disk that loses nothing by opening after the join
+MISSED_CHANGES_WAIT_S = (
+    5.0  # the longest wait for a disk that loses nothing by opening after the join
+)
 LOG_EACH_S = 10.0  # between two log lines about a wait
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
@@ -102,7 +104,7 @@ class Lifecycle:
     Attributes:
         weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
         cold: The cold store's report from startup; None until it arrives.
-        arrears: Takes the place of that report, for a ledger whose disk has not opened.
+        missed_changes: Takes the place of that report, for a ledger whose disk has not opened.
         awaits_cold_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
         is_signalled: Whether this process itself was asked to stop, rather than through the map.
@@ -129,7 +131,7 @@ class Lifecycle:
         self._last_loss: Event | None = None
         self._counters = counters
         self.cold: ColdReady | None = None
-        self.arrears: ArrearsFound | None = None
+        self.missed_changes: MissedChangesFound | None = None
         self.awaits_cold_until = now
         self._has_given_up_cold = False
         # `_behind_at` is when this node was last not caught up. Waits for the disk count from it.
@@ -333,13 +335,14 @@ class Lifecycle:
 
     @property
     def _disk_wait_s(self) -> float:
-        """How long a missing disk is awaited: without arrears, as long as a late member.
+        """How long a missing disk is awaited: without missed changes, as long as a late member.
 
-        Arrears keep its ledger valid if this node joins before the others stop waiting for it.
+        Missed changes keep its ledger valid if this node joins before the others stop waiting for
+        it.
         """
-        if not (self.arrears and self._ledger_of):
+        if not (self.missed_changes and self._ledger_of):
             return self._settings.start_wait_s
-        return self._settings.start_wait_s / 2 if self.arrears.has_marker else 0.0
+        return self._settings.start_wait_s / 2 if self.missed_changes.has_marker else 0.0
 
     def _log_wait_for_disk(self, now: float) -> list[Action]:
         if now < self._log_at:
@@ -389,7 +392,7 @@ class Lifecycle:
         # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
         until = max(self._behind_at + timeout_s, self.awaits_cold_until)
         if self._ledger_of:
-            until = min(until, self._behind_at + max(ARREARS_WAIT_S, self._disk_wait_s))
+            until = min(until, self._behind_at + max(MISSED_CHANGES_WAIT_S, self._disk_wait_s))
         knows_cold = self.cold is not None or (self._turned_at or now) > until
         # The shard of a process that runs on must first say what it has sealed.
         is_sealing = self._runs_through_stop and self._turn.version < self._map.stop.since
@@ -459,7 +462,7 @@ class Lifecycle:
 
         It is empty unless the cluster is stopped and still regards those values as valid.
         """
-        cold = self.cold if self.cold and not self.cold.failure else self.arrears
+        cold = self.cold if self.cold and not self.cold.failure else self.missed_changes
         me = self._map.member(self._settings.id)
         if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
             return ""

@@ -49,7 +49,7 @@ from tiercluster.tiermap import (
     Outcome,
     OutcomeCode,
     TierMap,
-    are_strangers,
+    are_different_clusters,
     decode_command,
     decode_delta,
     decode_event,
@@ -283,7 +283,7 @@ class MapSubscriber:
         known = self._subscribed.map
         was_ours = self._is_ours
         sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
-        if are_strangers(sent.founded, known.founded):
+        if are_different_clusters(sent.founded, known.founded):
             self._found_foreign(self._address, has_our_name=sent.cluster == known.cluster)
             return
         self._foreign.discard(self._address)

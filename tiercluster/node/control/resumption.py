@@ -61,7 +61,7 @@ class Belief(Enum):
     SETTLED = auto()  # the map was found to be right; only CERTAIN can follow
 
 
-class Rules(NamedTuple):
+class StartupRules(NamedTuple):
     """What a starting node may do, given how sure it is that the cluster is still running.
 
     Attributes:
@@ -78,12 +78,12 @@ class Rules(NamedTuple):
     patience: float
 
 
-RULES: Mapping[Belief, Rules] = {
-    Belief.OPEN: Rules(may_join=True, may_report=True, patience=inf),
-    Belief.DEFERRING: Rules(may_join=False, may_report=True, patience=inf),
-    Belief.DOUBTING: Rules(may_join=False, may_report=False, patience=LOST),
-    Belief.CERTAIN: Rules(may_join=False, may_report=False, patience=0.0),
-    Belief.SETTLED: Rules(may_join=True, may_report=True, patience=inf),
+RULES: Mapping[Belief, StartupRules] = {
+    Belief.OPEN: StartupRules(may_join=True, may_report=True, patience=inf),
+    Belief.DEFERRING: StartupRules(may_join=False, may_report=True, patience=inf),
+    Belief.DOUBTING: StartupRules(may_join=False, may_report=False, patience=LOST),
+    Belief.CERTAIN: StartupRules(may_join=False, may_report=False, patience=0.0),
+    Belief.SETTLED: StartupRules(may_join=True, may_report=True, patience=inf),
 }
 
 

@@ -41,7 +41,7 @@ class Strategy(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class RecoveryContext:
     """The facts that decide whether a failing tier is shrunk, made read-only or taken out of use.
 
     Attributes:
@@ -80,13 +80,13 @@ RECOVERY: dict[FailureKind, tuple[Strategy, ...]] = {
 TRIPS_AT_ONCE: frozenset[FailureKind] = frozenset({FailureKind.GONE, FailureKind.DEAD})
 
 
-def decide(kind: FailureKind, context: Context) -> Strategy:
+def decide(kind: FailureKind, context: RecoveryContext) -> Strategy:
     """Return the first strategy for this kind of failure that the tier's state allows."""
     possible = (s for s in RECOVERY[kind] if _is_possible(s, context))
     return next(possible, Strategy.EMERGENCY)
 
 
-def _is_possible(strategy: Strategy, context: Context) -> bool:
+def _is_possible(strategy: Strategy, context: RecoveryContext) -> bool:
     match strategy:
         case Strategy.REALLOCATE:
             has_more = context.can_shrink and context.shrinks < SHRINK_LIMIT
@@ -101,7 +101,7 @@ def _is_possible(strategy: Strategy, context: Context) -> bool:
             assert_never(strategy)
 
 
-def opens_breaker(strategy: Strategy, kind: FailureKind, context: Context) -> bool:
+def opens_breaker(strategy: Strategy, kind: FailureKind, context: RecoveryContext) -> bool:
     """Return whether this failure takes the tier out of service at once, without further ones."""
     if strategy is not Strategy.TIER_FAILOVER:
         return kind in TRIPS_AT_ONCE
@@ -114,7 +114,7 @@ def shrunk_capacity(used_bytes: int) -> int:
     return int(used_bytes * SHRINK_TO)
 
 
-def _is_hopeless(kind: FailureKind, context: Context) -> bool:
+def _is_hopeless(kind: FailureKind, context: RecoveryContext) -> bool:
     """Whether the tier has shrunk so often in vain that shrinking again will not help."""
     return kind is FailureKind.NO_SPACE and context.shrinks >= SHRINK_LIMIT
 

@@ -12,6 +12,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.common.tier_index import TIER_INDEXES, TierIndex
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier, TierRecord, has_working_disk
 
@@ -120,13 +121,11 @@ def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool)
 class TierHealth:
     """Tracks which of this node's tiers may be read and written.
 
-    A *place* is a tier's index in TIERS.
-
     Attributes:
-        tiers: The state of each tier, by place.
-        live: By place, the generation that an entry needs to be readable; NOT_LIVE if the tier may
-            not be read.
-        writable: The places that take new entries, best first.
+        tiers: The state of each tier, by tier index.
+        live: By tier index, the generation that an entry needs to be readable; NOT_LIVE if the tier
+            may not be read.
+        writable: The tiers that take new entries, best first.
         is_emergency: Whether this member has no readable tier left.
     """
 
@@ -139,7 +138,7 @@ class TierHealth:
         )
         self._view = view
         self.live: list[int] = [NOT_LIVE] * len(TIERS)
-        self.writable: tuple[int, ...] = ()
+        self.writable: tuple[TierIndex, ...] = ()
         self.is_emergency = False
         self._on_trip: Callable[[], None] = lambda: None
 
@@ -155,15 +154,16 @@ class TierHealth:
         self._refresh()
 
     def _refresh(self) -> None:
-        for place, local in enumerate(self.tiers):
-            self.live[place] = self.generation(place) if local.is_readable else NOT_LIVE
+        for tier_index, local in zip(TIER_INDEXES, self.tiers, strict=True):
+            self.live[tier_index] = self.generation(tier_index) if local.is_readable else NOT_LIVE
         usable = tuple(p for p, s in enumerate(self.tiers) if s.is_usable)
         is_open = [s.is_readable and not s.is_read_only for s in self.tiers]
         # A draining disk is written to until it closes: that may take long, and it is the last.
         self.writable = tuple(
-            place
-            for place, tier in enumerate(self.tiers)
-            if place in usable or (is_open[place] and (not usable or tier.tier is Tier.COLD))
+            tier_index
+            for tier_index, tier in zip(TIER_INDEXES, self.tiers, strict=True)
+            if tier_index in usable
+            or (is_open[tier_index] and (not usable or tier.tier is Tier.COLD))
         )
         self.is_emergency = self._view.me is not None and not any(s.is_readable for s in self.tiers)
 
@@ -173,9 +173,9 @@ class TierHealth:
         others = (member for member in self._view.map.up if member.id != self._node)
         return not all(map(has_working_disk, others))
 
-    def has_other(self, place: int) -> bool:
+    def has_other(self, tier_index: TierIndex) -> bool:
         """Return whether another tier, on any node, can take over from the tier at this index."""
-        if any(s.is_usable for p, s in enumerate(self.tiers) if p != place):
+        if any(s.is_usable for p, s in enumerate(self.tiers) if p != tier_index):
             return True
         return has_cold_elsewhere(self._view.map, self._node)
 
@@ -189,30 +189,37 @@ class TierHealth:
         """Whether the cluster keeps each entry on several members."""
         return self._view.map.copies > 1
 
-    def generation(self, place: int) -> int:
+    def generation(self, tier_index: TierIndex) -> int:
         """Return the tier's current generation in the map, or 0 if there is none yet."""
-        record = self.tiers[place].record
+        record = self.tiers[tier_index].record
         return record.generation if record is not None else 0
 
     def succeeded(
-        self, place: int, now: float, breaker_epoch: int | None = None, *, is_write: bool = False
+        self,
+        tier_index: TierIndex,
+        now: float,
+        breaker_epoch: int | None = None,
+        *,
+        is_write: bool = False,
     ) -> None:
-        self.tiers[place].breaker.record_success(now, breaker_epoch, is_write=is_write)
+        self.tiers[tier_index].breaker.record_success(now, breaker_epoch, is_write=is_write)
 
-    def failed(self, place: int, failure: Failure, now: float, *, is_write: bool = False) -> None:
+    def failed(
+        self, tier_index: TierIndex, failure: Failure, now: float, *, is_write: bool = False
+    ) -> None:
         """Count a failure of a tier, and have the tier probed.
 
         If the breaker opens, stop using the tier and tell the control worker.
         """
-        local = self.tiers[place]
+        local = self.tiers[tier_index]
         local.is_doubted |= failure.counts
         local.count_error(failure, now)
         if local.breaker.record_failure(now, failure.kind, is_write=is_write):
             self._take_out(local, failure, now)
 
-    def trip(self, place: int, failure: Failure, now: float) -> None:
+    def trip(self, tier_index: TierIndex, failure: Failure, now: float) -> None:
         """Take a tier that cannot work any more out of use at once, whatever its failure count."""
-        local = self.tiers[place]
+        local = self.tiers[tier_index]
         if local.breaker.trip(now, failure.kind):
             self._take_out(local, failure, now)
 
@@ -231,29 +238,29 @@ class TierHealth:
         generation = local.tripped_in.generation
         self._outbox.control(TierTripped(local.tier, generation, failure.kind, evidence, first))
 
-    def make_read_only(self, place: int, is_read_only: bool) -> None:
-        self.tiers[place].is_read_only = is_read_only
+    def make_read_only(self, tier_index: TierIndex, is_read_only: bool) -> None:
+        self.tiers[tier_index].is_read_only = is_read_only
         self._refresh()
 
-    def close(self, place: int) -> None:
+    def close(self, tier_index: TierIndex) -> None:
         """Stop reading and writing a drained tier, until the tier map brings it back empty."""
-        self.tiers[place].closed_generation = self.generation(place)
+        self.tiers[tier_index].closed_generation = self.generation(tier_index)
         self._refresh()
 
-    def is_called_off(self, place: int) -> bool:
+    def is_called_off(self, tier_index: TierIndex) -> bool:
         """Return whether the tier's drain was cancelled after this node had closed the tier."""
-        record = self.tiers[place].record
-        closed = self.tiers[place].closed_generation
+        record = self.tiers[tier_index].record
+        closed = self.tiers[tier_index].closed_generation
         if record is None or closed is None:
             return False
         return record.admin is AdminState.IN and record.generation == closed
 
-    def reopen(self, place: int) -> None:
+    def reopen(self, tier_index: TierIndex) -> None:
         """Allow reads and writes again in a tier that was closed at the end of a drain."""
-        self.tiers[place].closed_generation = None
+        self.tiers[tier_index].closed_generation = None
         self._refresh()
 
-    def is_drained(self, place: int) -> bool:
+    def is_drained(self, tier_index: TierIndex) -> bool:
         """Whether an operator has taken the tier out of service."""
-        record = self.tiers[place].record
+        record = self.tiers[tier_index].record
         return record is not None and record.admin is AdminState.OUT

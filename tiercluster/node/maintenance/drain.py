@@ -32,6 +32,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import DrainDone
+from tiercluster.node.common.tier_index import COLD, HOT, TIER_INDEXES, WARM, TierIndex
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -41,7 +42,6 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import GIVEN_UP, TIERS, AdminState, relied_on
 
 REPORT_AGAIN_S = 2.0
@@ -57,13 +57,13 @@ class _Drain:
     """The progress of one tier's drain.
 
     Attributes:
-        place: The tier, as an index into TIERS.
+        tier_index: The tier, as an index into TIERS.
         generation: The generation of the tier that is being drained.
         work: Moves the entries; None for cold.
         reported_at: When ``done`` was last sent to the control worker.
     """
 
-    place: int
+    tier_index: TierIndex
     generation: int
     work: Evacuation | None
     began: float
@@ -89,9 +89,9 @@ class Drains(Job):
 
     def __post_init__(self) -> None:
         self._tier_health = self._store.tier_health
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
         self._is_moving = False  # whether the last step has moved entries
-        self._drains: dict[int, _Drain] = {}
+        self._drains: dict[TierIndex, _Drain] = {}
         self._closed_with = 0  # the number of entries that tiers still held when closed
         # The part of `_lost` that predates the drains, or that they have reported; None without a
         # drain.
@@ -105,7 +105,7 @@ class Drains(Job):
 
     def is_ready(self, now: float) -> bool:
         """Whether a drain can take a step now, so that the shard should not sleep."""
-        return self._is_moving and self._lane.allows(now)
+        return self._is_moving and self._throttle.allows(now)
 
     def update(self, now: float) -> None:
         """Begin the drains that the map asks for, and drop those that it has ended.
@@ -120,17 +120,17 @@ class Drains(Job):
             self._lost_reported = None
         elif self._lost_reported is None:
             self._lost_reported = self._lost
-        for place, local in enumerate(self._tier_health.tiers):
+        for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             record = local.record
             if record is None or record.admin is not AdminState.DRAINING or is_needed:
-                self._drains.pop(place, None)
+                self._drains.pop(tier_index, None)
                 continue
-            known = self._drains.get(place)
+            known = self._drains.get(tier_index)
             if known is None or known.generation != record.generation:
                 if known and known.done and self._lost_reported is not None:
                     self._lost_reported -= known.done.left_behind  # never committed: report again
-                work = self._evacuation(place)
-                self._drains[place] = _Drain(place, record.generation, work, now, now)
+                work = self._evacuation(tier_index)
+                self._drains[tier_index] = _Drain(tier_index, record.generation, work, now, now)
 
     @property
     def _lost(self) -> int:
@@ -146,11 +146,11 @@ class Drains(Job):
         rows = self._store.ledger_index.counts["lost_in_handover"]
         return entries + rows + parts - self._closed_with
 
-    def _evacuation(self, place: int) -> Evacuation | None:
+    def _evacuation(self, tier_index: TierIndex) -> Evacuation | None:
         """Return the task that empties a memory tier; None for cold, which relies on replicas."""
-        if place == HOT:
+        if tier_index == HOT:
             return HotEvacuation(self._store, self._tiering)
-        return WarmEvacuation(self._store, self._writer) if place == WARM else None
+        return WarmEvacuation(self._store, self._writer) if tier_index == WARM else None
 
     def held_up(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
@@ -170,19 +170,19 @@ class Drains(Job):
         for drain in list(self._drains.values()):
             self._advance(drain, now)
         self._is_forgetting = False
-        for place, local in enumerate(self._tier_health.tiers):
+        for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             if local.closed_generation is None:
-                if self._tier_health.is_drained(place) and not self._view.is_of_predecessor:
-                    self._close_tier(place, lambda at: None, now)
+                if self._tier_health.is_drained(tier_index) and not self._view.is_of_predecessor:
+                    self._close_tier(tier_index, lambda at: None, now)
                 continue
-            if self._remove_closed_entries(place):
-                self._reopen_if_called_off(place, now)
+            if self._remove_closed_entries(tier_index):
+                self._reopen_if_called_off(tier_index, now)
             else:
                 self._is_forgetting = True
 
     def _advance(self, drain: _Drain, now: float) -> None:
         """Take a drain's next step: move entries, close the tier, or repeat the report."""
-        if self._tier_health.tiers[drain.place].is_readable:
+        if self._tier_health.tiers[drain.tier_index].is_readable:
             drain.readable_at = now
         if drain.reported_at is not None:
             if now >= drain.reported_at + REPORT_AGAIN_S:
@@ -194,26 +194,30 @@ class Drains(Job):
 
     def _move(self, drain: _Drain, now: float) -> None:
         """Move the next batch of entries, limited in size so that requests are still served."""
-        if drain.work is None or self._is_moved(drain) or not self._lane.allows(now):
+        if drain.work is None or self._is_moved(drain) or not self._throttle.allows(now):
             return
         if drain.work.moved:
-            self._background.progress.advance(("tier", drain.place), self._store.count(drain.place))
-        step = self._lane.step(now)
-        if drain.place == WARM:  # its blocks leave whole, and only when the disk has answered
+            self._background.progress.advance(
+                ("tier", drain.tier_index), self._store.count(drain.tier_index)
+            )
+        step = self._throttle.step(now)
+        if drain.tier_index == WARM:  # its blocks leave whole, and only when the disk has answered
             drain.work.step(step.size_bytes, now)
-            self._lane.spend(work_of(step.size_bytes), now)
+            self._throttle.spend(work_of(step.size_bytes), now)
             return
         hot = self._store.hot.policy
         had_bytes = hot.size_bytes
         had_entries = hot.count
         entry_bytes = had_bytes // had_entries if had_entries else step.size_bytes
         drain.work.step(min(step.size_bytes, step.entries * entry_bytes), now)
-        self._lane.spend(work_of(had_bytes - hot.size_bytes, checks=had_entries - hot.count), now)
+        self._throttle.spend(
+            work_of(had_bytes - hot.size_bytes, checks=had_entries - hot.count), now
+        )
         self._is_moving = hot.count < had_entries
 
     def _is_moved(self, drain: _Drain) -> bool:
         """Return whether the draining tier has nothing more to move down, or is unreadable now."""
-        is_readable = self._tier_health.tiers[drain.place].is_draining
+        is_readable = self._tier_health.tiers[drain.tier_index].is_draining
         return drain.work is None or drain.work.is_done or not is_readable
 
     # --- closing ----------------------------------------------------------------------------------
@@ -239,7 +243,7 @@ class Drains(Job):
         me = self._view.me
         if me is None or not me.serves or not self._has_replicas:
             return False
-        return self._is_moved(drain) and self._store.count(drain.place) > 0
+        return self._is_moved(drain) and self._store.count(drain.tier_index) > 0
 
     @property
     def _has_replicas(self) -> bool:
@@ -258,7 +262,7 @@ class Drains(Job):
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
         # 2. Each node hears from the other that it lacks nothing.
         # 3. Without turns, each would close its disk and rely on the other, and x would be lost.
-        mine = me.tiers[drain.place].since_version, me.id
+        mine = me.tiers[drain.tier_index].since_version, me.id
         return not any(
             member.is_going
             or member.id in leaving
@@ -291,7 +295,7 @@ class Drains(Job):
         no member accepts only if there are no replicas or no other live members.
         """
         is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
-        return drain.place != COLD or not (self._parts.pending or is_stuck)
+        return drain.tier_index != COLD or not (self._parts.pending or is_stuck)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
         """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.
@@ -303,10 +307,12 @@ class Drains(Job):
         if they are on disk and replicas have them. Otherwise it counts them as left behind, like
         those lost during the drain.
         """
-        record = self._tier_health.tiers[drain.place].record
+        record = self._tier_health.tiers[drain.tier_index].record
         is_given_up = record is not None and record.reason == GIVEN_UP
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
-        if drain.place == COLD and self._rows.lacking:  # a complete slot may lack an evicted row
+        if (
+            drain.tier_index == COLD and self._rows.lacking
+        ):  # a complete slot may lack an evicted row
             is_safe = False
         if not (
             (is_safe and self._are_parts_moved(drain))
@@ -318,12 +324,12 @@ class Drains(Job):
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
             return
         moved = drain.work.moved if drain.work else 0
-        left = self._store.count(drain.place)
+        left = self._store.count(drain.tier_index)
         are_copied = is_safe and not self._store.completeness.passed_over
-        if is_handed_over or (drain.place == COLD and self._replicas.is_on and are_copied):
+        if is_handed_over or (drain.tier_index == COLD and self._replicas.is_on and are_copied):
             moved = moved + left
             left = 0
-        if drain.place == COLD:
+        if drain.tier_index == COLD:
             sole = self._parts.sole_parts
             moved = moved + len(self._store.parts) - sole
             left = left + sole
@@ -331,16 +337,16 @@ class Drains(Job):
         if self._lost_reported is not None and (cold is drain or cold.done):
             left = left + self._lost - self._lost_reported
             self._lost_reported = self._lost
-        drain.done = DrainDone((TIERS[drain.place],), moved, left)
-        self._close_tier(drain.place, partial(self._report, drain), now)
+        drain.done = DrainDone((TIERS[drain.tier_index],), moved, left)
+        self._close_tier(drain.tier_index, partial(self._report, drain), now)
 
-    def _close_tier(self, place: int, then: Callable[[float], None], now: float) -> None:
+    def _close_tier(self, tier_index: TierIndex, then: Callable[[float], None], now: float) -> None:
         """Discard a tier's entries and stop using it. ``then`` is called once it is closed."""
-        self._closed_with += self._store.count(place)
-        self._store.abandon(place)
-        self._tier_health.close(place)
+        self._closed_with += self._store.count(tier_index)
+        self._store.abandon(tier_index)
+        self._tier_health.close(tier_index)
         self._store.watch_tiers()
-        if place == COLD:
+        if tier_index == COLD:
             self._close_store(then, now)
         else:
             then(now)
@@ -368,12 +374,12 @@ class Drains(Job):
         assert drain.done is not None
         self._outbox.control(drain.done)
 
-    def _reopen_if_called_off(self, place: int, now: float) -> None:
+    def _reopen_if_called_off(self, tier_index: TierIndex, now: float) -> None:
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
-        if not self._tier_health.is_called_off(place):
+        if not self._tier_health.is_called_off(tier_index):
             return
-        if place != COLD:
-            self._tier_health.reopen(place)
+        if tier_index != COLD:
+            self._tier_health.reopen(tier_index)
         elif not self._is_opening:
             self._is_opening = True
             self._queue.submit(partial(ColdOpen, wipe=True), self._opened, now)
@@ -387,12 +393,12 @@ class Drains(Job):
         if isinstance(outcome, Failure):
             self._tier_health.trip(COLD, outcome, now)
 
-    def _remove_closed_entries(self, place: int) -> bool:
+    def _remove_closed_entries(self, tier_index: TierIndex) -> bool:
         """Remove a batch of a closed tier's entries, and return True if none are left.
 
         Only hot needs this; removing all its entries at once would stall the shard.
         """
-        if place != HOT:
+        if tier_index != HOT:
             return True
         policy = self._store.hot.policy
         for _ in range(FORGET_A_TICK):

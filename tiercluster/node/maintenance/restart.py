@@ -24,8 +24,8 @@ Where a disk is not valid, its rows are *suspended*. Those whose keys have not c
 later, if the slot's owner lacks entries (`replication/peering.py`). That is how the ledgers of
 replicas make up for an owner's disk that has not survived the crash.
 
-A stop also saves the ledger's *arrears* elsewhere (`arrears.py`). If the next process finds no
-marker of that stop, it starts from them as after a crash, with or without the disk.
+A stop also saves the ledger's *missed changes* elsewhere (`missed_changes.py`). If the next process
+finds no marker of that stop, it starts from them as after a crash, with or without the disk.
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
@@ -57,7 +57,8 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.common.messages import ArrearsFound, ColdAwaited, ColdReady, StoreClosed
+from tiercluster.node.common.messages import ColdAwaited, ColdReady, MissedChangesFound, StoreClosed
+from tiercluster.node.common.tier_index import COLD, HOT
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.peers.membership.slots import SlotOwnership
@@ -76,14 +77,13 @@ from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.batches import FoundLedger
-from tiercluster.node.store.ledger.suspended import Baseline, Changes
+from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.ledger.writer import LedgerWriter, NewHeader
 from tiercluster.node.store.parts.part_table import SavedParts
-from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
 
-from .arrears import WITH_ARREARS, Arrears
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
+from .missed_changes import WITH_MISSED_CHANGES, MissedChanges
 from .saved_index import (
     Header,
     Holding,
@@ -158,7 +158,7 @@ class Shutdown(Job):
         self._work: list[Evacuation] = []
         self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
         self._unreplicated: Unreplicated = []
-        self._unsettled: Mapping[int, Changes] = {}
+        self._unsettled: Mapping[int, ChangedKeys] = {}
         self._logs: list[SlotHistory] = []
         self.closed: StoreClosed | None = None
 
@@ -177,7 +177,7 @@ class Shutdown(Job):
         tier_map: TierMap,
         incarnation: str,
         unreplicated: Unreplicated,
-        unsettled: Mapping[int, Changes],
+        unsettled: Mapping[int, ChangedKeys],
     ) -> None:
         """Freeze the store and record its slots, so that later maps cannot discard the entries.
 
@@ -319,15 +319,15 @@ class Shutdown(Job):
             if isinstance(outcome, ColdWritten):
                 saved -= store.log.evict(min(outcome.oldest, store.log.end))
             has_marker = marker is not None and not isinstance(outcome, Failure)
-            arrears = self._startup.arrears
-            if new := self._arrears(now):
-                arrears = new._replace(has_marker=has_marker)
+            missed_changes = self._startup.missed_changes
+            if new := self._missed_changes(now):
+                missed_changes = new._replace(has_marker=has_marker)
                 saved = saved if has_marker else self._in_ledger
             lost = max(0, held - saved)
             is_whole = has_marker and not lost
             complete_in = holding_in(index).complete_in if is_whole else 0
             is_replicated = is_whole and self._is_replicated
-            encoded = arrears.encode() if arrears else b""
+            encoded = missed_changes.encode() if missed_changes else b""
             losses = tuple(store.missing.lost.items())
             self.closed = StoreClosed(
                 saved, lost, complete_in, is_replicated, encoded, losses, has_marker
@@ -340,13 +340,15 @@ class Shutdown(Job):
         deadline_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(partial(ColdClose, marker=marker, index=index), closed, now, deadline_s)
 
-    def _arrears(self, now: float) -> Arrears | None:
+    def _missed_changes(self, now: float) -> MissedChanges | None:
         """Return what the next process needs to resume the ledger, if it is to do so."""
         header = self._headers.make(now)
         has_ledger = any(self._ledger_writer.commits_on_disk) and not self._startup.is_undecided
-        if not (header and has_ledger and header.map.keeps_arrears):
+        if not (header and has_ledger and header.map.keeps_missed_changes):
             return None
-        return Arrears.of(self._store, header.encoded, self._process_id, self.holding.owned, now)
+        return MissedChanges.of(
+            self._store, header.encoded, self._process_id, self.holding.owned, now
+        )
 
     @property
     def _is_replicated(self) -> bool:
@@ -506,7 +508,7 @@ class Startup(Job):
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
-        arrears: What the last stop has saved beside Raft's log, until that decision.
+        missed_changes: What the last stop has saved beside Raft's log, until that decision.
         in_memory: The slots and unreplicated changes of this process, if it kept running while the
             cluster was stopped.
     """
@@ -533,7 +535,7 @@ class Startup(Job):
         # The ledger that was found on the disk, until it is adopted or rejected.
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
-        self.arrears: Arrears | None = None
+        self.missed_changes: MissedChanges | None = None
         self._opens_as = self._view.process_id
         self._is_resumed_unopened = False
         self.entries = 0
@@ -569,12 +571,14 @@ class Startup(Job):
     def has_crashed(self) -> bool:
         return self.state is DiskState.CRASHED
 
-    def use_arrears(self, encoded: bytes) -> None:
-        self.arrears = Arrears.decode(encoded)
-        self._opens_as += WITH_ARREARS
-        ledger = self.arrears.ledger
+    def use_missed_changes(self, encoded: bytes) -> None:
+        self.missed_changes = MissedChanges.decode(encoded)
+        self._opens_as += WITH_MISSED_CHANGES
+        ledger = self.missed_changes.ledger
         then = holding_in(ledger.header).map
-        self._outbox.control(ArrearsFound(then, tuple(ledger.processes), self.arrears.has_marker))
+        self._outbox.control(
+            MissedChangesFound(then, tuple(ledger.processes), self.missed_changes.has_marker)
+        )
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
@@ -682,7 +686,7 @@ class Startup(Job):
             self._use_opened(answer, _ledger_in(answer))
 
     def _opened_late(self, opened: ColdOpened, now: float) -> None:
-        """Keep only the ledger of the arrears, of a store that opens after they were applied."""
+        """Keep only the ledger of a store that opens after the missed changes were applied."""
         found = _ledger_in(opened)
         if found is None or found.commit not in range(*self._ledger_writer.commits_on_disk):
             self.wipe(now)
@@ -690,11 +694,14 @@ class Startup(Job):
             self._empty_log(now)
 
     def _use_opened(self, answer: ColdOpened, ledger: FoundLedger | None) -> None:
-        if ledger and self.arrears:
-            ledger = self.arrears.amended(ledger)
-        if not (ledger and self.arrears and self.arrears.belong_to(ledger)):
-            self.arrears = None
-        elif answer.marker and process_of(answer.marker[0]) not in self.arrears.ledger.processes:
+        if ledger and self.missed_changes:
+            ledger = self.missed_changes.amended(ledger)
+        if not (ledger and self.missed_changes and self.missed_changes.belong_to(ledger)):
+            self.missed_changes = None
+        elif (
+            answer.marker
+            and process_of(answer.marker[0]) not in self.missed_changes.ledger.processes
+        ):
             # A later process has run without this disk. Opening it has used up the outdated
             # marker, so a second attempt finds only the ledger.
             self.begin()
@@ -791,7 +798,7 @@ class Startup(Job):
             case fate:
                 assert_never(fate)
         self.state = DiskState.DECIDED
-        self.undecided = self.arrears = None
+        self.undecided = self.missed_changes = None
         self.entries = 0
 
     def _count_uncopied(self, holding: Holding, standing: Standing) -> None:
@@ -802,10 +809,12 @@ class Startup(Job):
 
     def _resume_unopened(self, now: float) -> None:
         """Go on as if the disk had opened, and failed. Its probe checks that it has that ledger."""
-        if self.arrears:
+        if self.missed_changes:
             self._is_resumed_unopened = True
             self._store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
-            self._use_opened(ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0), self.arrears.ledger)
+            self._use_opened(
+                ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0), self.missed_changes.ledger
+            )
 
     def _standing(self, me: Member, disk: _OpenedDisk) -> Standing:
         if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, disk):
@@ -853,7 +862,7 @@ class Startup(Job):
         void_until = self._view.members[self._view.node].ledger_void_until
         if not self.has_crashed or holding.map.version > void_until:
             for slot, (baseline, changed) in header.suspended.items():
-                store.suspend({slot: Baseline(*baseline)}, {slot: Changes.of(changed)})
+                store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed)})
             store.suspend(self._baselines(holding, slots), header.unsettled_changes)
         store.doubt(slots)
 
@@ -973,14 +982,14 @@ class Startup(Job):
         return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
 
     def _settled_slots(self) -> set[int]:
-        """Return the slots in which the arrears show that the ledger and the replicas agree.
+        """Return the slots in which the missed changes show that the ledger and the replicas agree.
 
         There the ledger must not give way: a replica that was filled during the outage lacks rows.
         """
         last = process_of(self._view.members[self._view.node].disk_of)
-        if self.arrears is None or last not in self.arrears.ledger.processes:
+        if self.missed_changes is None or last not in self.missed_changes.ledger.processes:
             return set()
-        return set(range(SLOTS)).difference(header_in(self.arrears.ledger.header).unsettled)
+        return set(range(SLOTS)).difference(header_in(self.missed_changes.ledger.header).unsettled)
 
     def _held_until(self, holding: Holding) -> int:
         """Return the last map version under which this node certainly held the saved slots.
@@ -1071,10 +1080,12 @@ class Startup(Job):
         assert found is not None
         claim = holding_in(found.header).map if found.header else None
         self._ledger_writer.adopt(found, claim, count, shift_s)
-        if self.arrears and self.has_crashed:
-            self.arrears.apply(self._store)
-        elif self.arrears:  # the disk has missed nothing, and can load its index without a pause
-            self.arrears._replace(slots=(), expiries={}).apply(self._store)
+        if self.missed_changes and self.has_crashed:
+            self.missed_changes.apply(self._store)
+        elif (
+            self.missed_changes
+        ):  # the disk has missed nothing, and can load its index without a pause
+            self.missed_changes._replace(slots=(), expiries={}).apply(self._store)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.

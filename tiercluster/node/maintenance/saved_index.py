@@ -24,10 +24,10 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.wall_clock import Stamp, WallClock
 from tiercluster.node.peers.replication.stream import Op
 from tiercluster.node.peers.replication.uncommitted_suffix import Change
-from tiercluster.node.store.entries.clears import Mark
+from tiercluster.node.store.entries.clears import Tombstone
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, PartPages
-from tiercluster.node.store.ledger.suspended import Changes, PlainChanges
+from tiercluster.node.store.ledger.suspended import ChangedKeys, PlainChanges
 from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.tiermap import TierMap, decode_map, encode_map
@@ -89,7 +89,7 @@ class Header(NamedTuple):
         version: The highest version that an entry has had.
         rows: The number of entries in the ledger.
         ledger_shift_s: The offset from the ledger's clock to that of the writing process.
-        marks: The selector, slots and version of each prefix delete that is not swept yet.
+        tombstones: The selector, slots and version of each prefix delete that is not swept yet.
         suspended: For each slot whose persistent values are hidden as possibly stale: until when
             they were current (`Baseline`), and the keys known to have changed since.
         unsettled: By slot, the keys whose last change other nodes may lack (see `peering`).
@@ -102,7 +102,7 @@ class Header(NamedTuple):
     version: int
     rows: int
     ledger_shift_s: float
-    marks: Sequence[tuple[bytes, bytes, int]]
+    tombstones: Sequence[tuple[bytes, bytes, int]]
     suspended: Mapping[int, tuple[Sequence[Any], PlainChanges]]
     unsettled: Mapping[int, PlainChanges]
     commits: Sequence[int] = (0, 0)
@@ -110,7 +110,7 @@ class Header(NamedTuple):
 
     @classmethod
     def of(
-        cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, Changes]
+        cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
     ) -> Header:
         """Build a header from the current state of the store."""
         return cls(
@@ -119,7 +119,10 @@ class Header(NamedTuple):
             version=store.version,
             rows=store.ledger_index.row_count,
             ledger_shift_s=store.ledger_index.index.shift_s,
-            marks=[(mark.selector, bytes(mark.slots), mark.version) for mark in store.clears],
+            tombstones=[
+                (tombstone.selector, bytes(tombstone.slots), tombstone.version)
+                for tombstone in store.clears
+            ],
             suspended={
                 slot: (rows.baseline, rows.changed.plain)
                 for slot, rows in store.ledger_index.suspended.items()
@@ -133,8 +136,8 @@ class Header(NamedTuple):
         return range(*self.commits)
 
     @property
-    def unsettled_changes(self) -> dict[int, Changes]:
-        return {slot: Changes.of(plain) for slot, plain in self.unsettled.items()}
+    def unsettled_changes(self) -> dict[int, ChangedKeys]:
+        return {slot: ChangedKeys.of(plain) for slot, plain in self.unsettled.items()}
 
     @property
     def histories(self) -> list[SlotHistory]:
@@ -202,7 +205,7 @@ def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> byte
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     packed = store.packed
     leaves = packed.index.leaves
-    dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
+    dead = [*packed.unreleased, *(leaf for tombstone in store.clears for leaf in tombstone.cut)]
     columns = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
@@ -228,7 +231,7 @@ def _section(plain: object) -> bytes:
 
 
 def _shape_of(leaf: Leaf) -> _LeafShape:
-    return leaf.first, leaf.earliest, len(leaf.words)
+    return leaf.first, leaf.earliest, len(leaf.key_hashes)
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -333,8 +336,8 @@ def restore(
         store.packed.index.adopt(log.leaves, log.table.shift_s + shift_s)
     store.parts.restore(found.parts)
     store.budget.restored()
-    for selector, covered, version in found.header.marks:
-        store.clears.add(Mark(selector, bytearray(covered), version))
+    for selector, covered, version in found.header.tombstones:
+        store.clears.add(Tombstone(selector, bytearray(covered), version))
     others = [slot for slot in range(SLOTS) if slot not in slots]
     store.forget_packed(others)
     store.clears.forget_slots(others)

@@ -19,6 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     ClusterInfo,
     Confirmed,
     Fields,
+    Handler,
     Kind,
     MovePart,
     Ping,
@@ -29,7 +30,6 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Result,
-    Route,
     Status,
     StatusQuery,
 )
@@ -72,13 +72,13 @@ from tiercluster.node.common.messages import (
     UseMap,
     Withhold,
 )
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.maintenance.restart import OPEN_REQUEST_ID
 from tiercluster.node.peers.membership.heartbeats import Heartbeats, HeartbeatSchedule
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import work_of
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 from . import events
@@ -93,7 +93,7 @@ TICK_S = 0.01  # while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
 TIDY_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
-WHOLE_TICK_S = 0.1
+FULL_TICK_S = 0.1
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
@@ -134,7 +134,7 @@ class ShardCore:
         self._next_stats = self._next_tidy = self._next_notice = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
-        self._whole_tick_at = 0.0
+        self._full_tick_at = 0.0
         self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
         # Whether this loop iteration has received something that background work may be waiting
@@ -247,13 +247,13 @@ class ShardCore:
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
-        is_recent = now < self._whole_tick_at + WHOLE_TICK_S and not is_untidy
+        is_recent = now < self._full_tick_at + FULL_TICK_S and not is_untidy
         if not is_untidy and self.engine.works_from == inf:
             self._sender.tick(now)
         elif is_recent and self._background.has_clients(now) and self._jobs.allows_brief_tick:
             self._jobs.tick_briefly(now)
         else:
-            self._whole_tick_at = now
+            self._full_tick_at = now
             self._jobs.tick(now)
 
     def _count_caps(self) -> None:
@@ -298,17 +298,17 @@ class ShardCore:
             self.has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
-        match KINDS[request.kind].route:
-            case Route.ENGINE:
+        match KINDS[request.kind].handler:
+            case Handler.ENGINE:
                 if answer := self.engine.handle(request, origin, now):
                     self._replies.send(origin, *answer, now)
                 elif _is_patient(request.fields):
                     self._replies.defer(origin, now)
-            case Route.HEARTBEATS:
+            case Handler.HEARTBEATS:
                 self._answer_peer(origin, request, now)
-            case Route.SUBSCRIBERS:
+            case Handler.SUBSCRIBERS:
                 self._subscribers.subscribe(origin, request, now)
-            case Route.CONTROL:
+            case Handler.CONTROL:
                 self._pass_to_control(origin, request, now)
             case _ if isinstance(request.fields, StatusQuery):
                 status = self.reports.brief() if request.fields.brief else self.status(now)
@@ -361,10 +361,10 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started(boot_id, is_cold_starting, arrears):
+            case events.Started(boot_id, is_cold_starting, missed_changes):
                 self.engine.wall.boot_id = boot_id
-                if arrears:
-                    self.engine.startup.use_arrears(arrears)
+                if missed_changes:
+                    self.engine.startup.use_missed_changes(missed_changes)
                 self.engine.startup.begin()
                 if is_cold_starting:
                     self.engine.startup.await_process(now)

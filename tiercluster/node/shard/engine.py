@@ -43,10 +43,11 @@ from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdDelayed, ColdFault
 from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox
-from tiercluster.node.common.jobs import Counters, Schedule, Turn, Work
+from tiercluster.node.common.jobs import Counters, Schedule, ScheduledJob, Work
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tier_index import COLD, HOT, WARM, TierIndex
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import Recovery, Sized
@@ -91,7 +92,6 @@ from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.slot_sizes import bytes_in_slots
 from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.cold import WholeDisk
-from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
@@ -275,12 +275,12 @@ class ShardEngine:
             background=self.background,
         )
         self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
-        self.losses = Losses(view, store, self.files, self.parts, self.background.lane())
+        self.losses = Losses(view, store, self.files, self.parts, self.background.throttle())
 
     def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
         """Build what watches the tiers, limits their use, and takes them out of service."""
         queue = self.cold_queue
-        lane = self.background.lane
+        throttle = self.background.throttle
         self._slow_disk = SlowDisk(view, queue, self.peers, self._settings.slowness)
         self.probes = Probes(
             store,
@@ -295,12 +295,12 @@ class ShardEngine:
         )
         self._routine = RoutineProbes(store, queue, self._recovery, self._settings)
         self._readonly = ReadOnlyProber(store, queue, self._recovery, self._settings)
-        self._light_scrub = LightScrub(store, queue, self.files, lane())
+        self._light_scrub = LightScrub(store, queue, self.files, throttle())
         self._deep_scrub = DeepScrub(
             store,
             queue,
             self.files,
-            lane(),
+            throttle(),
             self.wall,
             is_trusted=lambda: not self._routine.is_busy,
             now=now,
@@ -508,55 +508,57 @@ class ShardEngine:
 
     # --- background work --------------------------------------------------------------------------
 
-    def _list_jobs(self) -> tuple[Turn, ...]:
+    def _list_jobs(self) -> tuple[ScheduledJob, ...]:
         """List all background work, in the order of a tick. Comments say where that matters."""
         return (
             # First, all that can change which tiers are in service.
-            Turn(self.store.hot.faults),
-            Turn(self.store.warm.faults),
-            Turn(self._recovery),
-            Turn(self._readonly),
-            Turn(self.cold_queue, Work.WAIT, is_brief=True),
-            Turn(self._lookup, is_brief=True),  # after the queue, which may have ended its reads
-            Turn(self._routine, is_paused=self._would_probes_fail),
-            Turn(self._slow_disk, is_paused=self._would_probes_fail),
+            ScheduledJob(self.store.hot.faults),
+            ScheduledJob(self.store.warm.faults),
+            ScheduledJob(self._recovery),
+            ScheduledJob(self._readonly),
+            ScheduledJob(self.cold_queue, Work.WAIT, is_brief=True),
+            ScheduledJob(
+                self._lookup, is_brief=True
+            ),  # after the queue, which may have ended its reads
+            ScheduledJob(self._routine, is_paused=self._would_probes_fail),
+            ScheduledJob(self._slow_disk, is_paused=self._would_probes_fail),
             # The store notes which slots lack entries after those changes. All below rely on that.
-            Turn(self.store, is_brief=True),
-            Turn(self.startup),
-            Turn(self.ledger_writer, Work.APART),
-            Turn(self._reads),
-            Turn(self._purge),
-            Turn(self.peers, Work.TRANSFER, is_brief=True),
+            ScheduledJob(self.store, is_brief=True),
+            ScheduledJob(self.startup),
+            ScheduledJob(self.ledger_writer, Work.APART),
+            ScheduledJob(self._reads),
+            ScheduledJob(self._purge),
+            ScheduledJob(self.peers, Work.TRANSFER, is_brief=True),
             # Peering chooses the suspended rows that the restorer then shows.
-            Turn(self._peering),
-            Turn(self._restorer),
-            Turn(self.receiver, Work.REPAIR),
-            Turn(self.reconciler, Work.REPAIR, is_brief=True),
-            Turn(self._backfill, Work.REPAIR, is_brief=True),
+            ScheduledJob(self._peering),
+            ScheduledJob(self._restorer),
+            ScheduledJob(self.receiver, Work.REPAIR),
+            ScheduledJob(self.reconciler, Work.REPAIR, is_brief=True),
+            ScheduledJob(self._backfill, Work.REPAIR, is_brief=True),
             # The other holders are told of restored rows before a guest asks who has fetched them.
-            Turn(self.returns),
-            Turn(self.visits),
-            Turn(self._versions),
-            Turn(self.sender, Work.APART, is_brief=True),
-            Turn(self.auditor),
-            Turn(self.sweep),
-            Turn(self._census, is_paused=lambda now: self.shutdown.is_begun),
-            Turn(self.read_counts),
-            Turn(self.quotas),
-            Turn(self.parts.inliner, Work.WAIT, is_brief=True),
-            Turn(self.parts),
-            Turn(self._orphans),
-            Turn(self._light_scrub),
-            Turn(self._deep_scrub),
-            Turn(self.losses),
-            Turn(self._reclaimer),
-            Turn(self._drains),
+            ScheduledJob(self.returns),
+            ScheduledJob(self.visits),
+            ScheduledJob(self._versions),
+            ScheduledJob(self.sender, Work.APART, is_brief=True),
+            ScheduledJob(self.auditor),
+            ScheduledJob(self.sweep),
+            ScheduledJob(self._census, is_paused=lambda now: self.shutdown.is_begun),
+            ScheduledJob(self.read_counts),
+            ScheduledJob(self.quotas),
+            ScheduledJob(self.parts.inliner, Work.WAIT, is_brief=True),
+            ScheduledJob(self.parts),
+            ScheduledJob(self._orphans),
+            ScheduledJob(self._light_scrub),
+            ScheduledJob(self._deep_scrub),
+            ScheduledJob(self.losses),
+            ScheduledJob(self._reclaimer),
+            ScheduledJob(self._drains),
             # Entries get their second chance before the writes of a demotion can evict them.
-            Turn(self._second_chance),
-            Turn(self.tiering),
-            Turn(self.writer, Work.TRANSFER),
+            ScheduledJob(self._second_chance),
+            ScheduledJob(self.tiering),
+            ScheduledJob(self.writer, Work.TRANSFER),
             # Last, because it closes the store once the jobs above have written everything.
-            Turn(self.shutdown),
+            ScheduledJob(self.shutdown),
         )
 
     def _would_probes_fail(self, now: float) -> bool:
@@ -575,7 +577,7 @@ class ShardEngine:
     def stats(self, now: float) -> ShardStats:
         self.store.watch_tiers()
         return ShardStats(
-            tiers=tuple(self._tier_stats(place, now) for place in (HOT, WARM, COLD)),
+            tiers=tuple(self._tier_stats(tier_index, now) for tier_index in (HOT, WARM, COLD)),
             counters=(
                 *self.counters(),
                 *self._repair_counters(now),
@@ -606,21 +608,21 @@ class ShardEngine:
             return self.usage(now)
         return replace(self.usage(now), hot=self.read_counts.hot_keys(now), big=self._census.big)
 
-    def _tier_stats(self, place: int, now: float) -> TierStats:
+    def _tier_stats(self, tier_index: TierIndex, now: float) -> TierStats:
         store = self.store
         hits = list(self.verbs.hits)
         hits[COLD] += self.parts.hits
-        tier = self._sized[place]
+        tier = self._sized[tier_index]
         return TierStats(
-            entries=store.count(place) + (len(store.parts) if place == COLD else 0),
+            entries=store.count(tier_index) + (len(store.parts) if tier_index == COLD else 0),
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
-            hits=hits[place],
+            hits=hits[tier_index],
             # A lookup that ends in a later tier is a miss in this one.
-            misses=sum(hits[place + 1 :]) + self.verbs.misses,
-            note=self._recovery.note(place),
-            errors=self.tier_health.tiers[place].recent_errors(now),
-            waiting_share=self._slow_disk.waiting_share(now) if place == COLD else None,
+            misses=sum(hits[tier_index + 1 :]) + self.verbs.misses,
+            note=self._recovery.note(tier_index),
+            errors=self.tier_health.tiers[tier_index].recent_errors(now),
+            waiting_share=self._slow_disk.waiting_share(now) if tier_index == COLD else None,
         )
 
     @property

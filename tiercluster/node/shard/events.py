@@ -20,12 +20,12 @@ class Started:
     Attributes:
         boot_id: Identifies the machine's boot; see `WallClock`.
         is_cold_starting: The cold process has yet to send `ColdStarted`.
-        arrears: What the last stop has saved of `StoreClosed`.
+        missed_changes: What the last stop has saved of `StoreClosed`.
     """
 
     boot_id: str = ""
     is_cold_starting: bool = False
-    arrears: bytes = b""
+    missed_changes: bytes = b""
 
 
 @dataclass(slots=True)

@@ -114,9 +114,11 @@ class ShardLoop:
         self._is_tick_pending = False  # the last turn was long, and the core's timers are due
         self._chores_at = 0.0
 
-    def start(self, boot_id: str, *, is_cold_starting: bool = False, arrears: bytes = b"") -> None:
+    def start(
+        self, boot_id: str, *, is_cold_starting: bool = False, missed_changes: bytes = b""
+    ) -> None:
         self._tell_time(self._clock())
-        self._step(Started(boot_id, is_cold_starting, arrears), self._clock())
+        self._step(Started(boot_id, is_cold_starting, missed_changes), self._clock())
 
     def pause_s(self, ports_due: float) -> float:
         """Return how many seconds the event loop may wait for input; negative if work is overdue.

@@ -28,13 +28,13 @@ from tiercluster.cluster.protocol.messages import (
     REPEATABLE_WRITES,
     WRITES,
     Get,
+    Handler,
     Kind,
     MapUpdate,
     Refusal,
     Reply,
     Request,
     Result,
-    Route,
     Slow,
     Status,
     Stored,
@@ -66,8 +66,8 @@ from .refused_bodies import RefusedBodies
 from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import MAX_CALL_S, StatusReports
 
-DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
-WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
+DATA = WRITES | kinds_for(Handler.READ, Handler.READ_ALL)
+WHOLE_NODE = kinds_for(Handler.READ_ALL, Handler.WRITE_ALL)
 
 _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner"

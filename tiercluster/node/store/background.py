@@ -6,12 +6,12 @@
 
 As in Ceph's mClock, the cost of a step follows from its bytes and entries, and a small share is
 reserved. As with Garage's tranquility, a worker rests after each step, in proportion to that cost.
-Each kind of work has a `Lane`, and the lanes that are in use get equal shares
+Each kind of work has a `Throttle`, and the throttles that are in use get equal shares
 (docs/design/replication.md#the-background-budget):
 
-    if lane.allows(now):
-        ...  # do as much as `lane.step(now)` says
-        lane.spend(work_of(size_bytes, entries), now)
+    if throttle.allows(now):
+        ...  # do as much as `throttle.step(now)` says
+        throttle.spend(work_of(size_bytes, entries), now)
 
 A pure core. Times are monotonic seconds.
 """
@@ -42,7 +42,7 @@ LASTING_LOAD_S = 8.0  # the same when it falls: a client that is held up has not
 QUIET_S = 2.0  # after the last request; then the node is idle
 SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
-CREDIT_S = 0.02  # how far a lane may catch up, because a pause ends only at a tick
+CREDIT_S = 0.02  # how far a throttle may catch up, because a pause ends only at a tick
 MAX_REST_S = 10.0
 COPIED_S = 5.0  # over which the rate of copying is averaged
 
@@ -90,13 +90,13 @@ class BackgroundBudget:
         self.progress = Progress()
         self._load = RecentRate(LOAD_S)
         self._lasting_load = RecentRate(LASTING_LOAD_S)
-        self._lanes: list[Lane] = []
+        self._throttles: list[Throttle] = []
         self._is_stop_waiting = False
 
-    def lane(self) -> Lane:
+    def throttle(self) -> Throttle:
         """Create and register a rate limiter for one kind of background work."""
-        self._lanes.append(Lane(self))
-        return self._lanes[-1]
+        self._throttles.append(Throttle(self))
+        return self._throttles[-1]
 
     def use_map(self, tier_map: TierMap) -> None:
         """Lift the throttle if the new tier map shows that a node or the cluster is stopping.
@@ -136,13 +136,13 @@ class BackgroundBudget:
         load = max(self._load.at(now), self._lasting_load.at(now))
         return 1 / (1 + (1 / MIN_SHARE - 1) * min(load / BUSY_LOAD, 1.0) ** 2)
 
-    def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
+    def rest_s(self, throttle: Throttle, work_s: float, now: float) -> float:
         """Return how long a kind of background work must pause after working for ``work_s``."""
-        others = sum([other.use(now) for other in self._lanes if other is not lane])
+        others = sum([other.use(now) for other in self._throttles if other is not throttle])
         return work_s * (1 + others) * (1 / self.share(now) - 1)
 
 
-class Lane:
+class Throttle:
     """Paces one kind of background work, within its share of the node's budget.
 
     Attributes:
@@ -175,7 +175,7 @@ class Lane:
     def spend(self, work_s: float, now: float) -> float:
         """Charge a batch of work (see `work_of`), and return the time at which the next may begin.
 
-        Several workers of one lane take turns if each waits for that time, instead of `allows`.
+        Several workers of one throttle take turns if each waits for that time, instead of `allows`.
         """
         rest_s = self.rest_s(work_s, now)
         self._resting.add(rest_s, now)
@@ -192,5 +192,5 @@ class Lane:
 
 
 def end_of_rest(rest_ms: int, now: float) -> float:
-    """Return the time at which a pause requested by a peer (`Lane.spend_for_peer`) ends."""
+    """Return the time at which a pause requested by a peer (`Throttle.spend_for_peer`) ends."""
     return now + min((rest_ms - 1) / 1000, MAX_REST_S)

@@ -120,6 +120,6 @@ class ExtraCopies:
                     ledger.yielding[id] = ledger.commit
                     freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
                     # A read can find the row gone before the commit is reported.
-                    self._store.completeness.thin((slot,))
+                    self._store.completeness.note_partly_stored((slot,))
                 else:
                     passed += 1

@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.routing import ring_of
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Steps, Task
-from tiercluster.node.store.background import Lane, work_of
+from tiercluster.node.store.background import Throttle, work_of
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
@@ -56,7 +56,7 @@ class Losses(Job):
     _store: EntryStore
     _files: PartFiles
     _parts: PartService
-    _lane: Lane
+    _throttle: Throttle
 
     def __post_init__(self) -> None:
         self._missing = self._store.missing
@@ -123,9 +123,9 @@ class Losses(Job):
         self._due = self._task.now + max(PAUSE_S, PAUSE_FACTOR * (self._task.now - began))
 
     def _rest(self, work_s: float) -> Steps[None]:
-        self._lane.spend(work_s, self._task.now)
+        self._throttle.spend(work_s, self._task.now)
         yield [self._task.next_tick]
-        yield from self._task.until(lambda: self._lane.allows(self._task.now))
+        yield from self._task.until(lambda: self._throttle.allows(self._task.now))
 
     def _in_pages(
         self, items: list[T], judge: Callable[[list[T]], Steps[set[bytes]]]

@@ -17,6 +17,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.messages import Probed, ProbeDenied
+from tiercluster.node.common.tier_index import COLD, HOT, TIER_INDEXES, TierIndex
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.settings import NodeSettings
@@ -25,7 +26,7 @@ from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdRes
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.slow_disk import SlowDisk
-from tiercluster.node.store.tiers.entry import COLD, HOT, NEVER
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.node.store.tiers.warm import WarmTier
 from tiercluster.tiermap import TIERS, Tier
@@ -70,8 +71,8 @@ class Probes:
         self._deadline_s = self._settings.cold.deadline_s
 
     def probe(self, tier: Tier, now: float) -> None:
-        place = TIERS.index(tier)
-        local = self._store.tier_health.tiers[place]
+        tier_index = TierIndex(TIERS.index(tier))
+        local = self._store.tier_health.tiers[tier_index]
         breaker = local.breaker
         if local.is_closing:  # a probe would open its files again, and might hang there
             self._outbox.control(ProbeDenied(tier, CLOSING_S))
@@ -80,13 +81,13 @@ class Probes:
             return
         probe_id = breaker.try_probe(now)
         if probe_id is not None or breaker.allows(now):
-            self._begin(place, probe_id, now)
+            self._begin(tier_index, probe_id, now)
         else:
             self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
-    def _begin(self, place: int, probe_id: int | None, now: float) -> None:
+    def _begin(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
         """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
-        if place == COLD:
+        if tier_index == COLD:
             self.before_probe()
             self._queue.submit(
                 partial(ColdProbe, commits=self._ledger_writer.commits_on_disk),
@@ -95,7 +96,7 @@ class Probes:
                 self._deadline_s + SYNC_S,
             )
         else:
-            self._end(place, probe_id, probe_memory(self._store, place), 0.0, now)
+            self._end(tier_index, probe_id, probe_memory(self._store, tier_index), 0.0, now)
 
     def _cold_probed(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
         match outcome:
@@ -140,22 +141,22 @@ class Probes:
 
     def _end(
         self,
-        place: int,
+        tier_index: TierIndex,
         probe_id: int | None,
         failure: Failure | None,
         took_s: float,
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        local = self._store.tier_health.tiers[place]
+        local = self._store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
             local.doubt()
         if probe_id is not None:
             local.breaker.probe_result(probe_id, failure is None, now)
-        if place == COLD and local.closed_generation is not None:
+        if tier_index == COLD and local.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
-        self._outbox.control(Probed(TIERS[place], failure, took_s, is_emptied))
+        self._outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))
 
 
 @dataclass(slots=True)
@@ -193,7 +194,7 @@ class RoutineProbes(Job):
         self._tier_health = self._store.tier_health
         self._limits = self._settings.hot, self._settings.warm, self._settings.cold
         self._interval_s = self._settings.recovery.routine_probe_s
-        self._watches: dict[int, _Watch] = {}  # by place, of the tiers in use
+        self._watches: dict[TierIndex, _Watch] = {}  # of the tiers in use
         self._has_doubts = False  # about some tier, at the last tick
 
     @property
@@ -205,63 +206,67 @@ class RoutineProbes(Job):
         self._watches.clear()
 
     def tick(self, now: float) -> None:
-        for place, tier in enumerate(self._tier_health.tiers):
+        for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             is_doubted = tier.take_doubt()
             if not tier.is_readable:
-                self._watches.pop(place, None)
+                self._watches.pop(tier_index, None)
                 continue
-            watch = self._watches.get(place) or self._trust(place, now)
+            watch = self._watches.get(tier_index) or self._trust(tier_index, now)
             if is_doubted and not watch.failures:
                 watch.probes = 1
                 watch.failures = 1
                 watch.due = now + PAUSE_S
             if now >= watch.due and not watch.is_probing:
-                self._begin(place, watch, now)
+                self._begin(tier_index, watch, now)
         self._has_doubts = any(watch.failures for watch in self._watches.values())
 
-    def _trust(self, place: int, now: float) -> _Watch:
-        self._watches[place] = watch = _Watch(now + self._interval_s)
+    def _trust(self, tier_index: TierIndex, now: float) -> _Watch:
+        self._watches[tier_index] = watch = _Watch(now + self._interval_s)
         return watch
 
-    def _begin(self, place: int, watch: _Watch, now: float) -> None:
+    def _begin(self, tier_index: TierIndex, watch: _Watch, now: float) -> None:
         watch.is_probing = True
-        end = partial(self._end, place, watch)
-        if place == COLD:
+        end = partial(self._end, tier_index, watch)
+        if tier_index == COLD:
             probe = partial(ColdProbe, is_routine=True)
             self._queue.submit(probe, end, now, inf)
         else:
-            end(probe_memory(self._store, place), now)
+            end(probe_memory(self._store, tier_index), now)
 
-    def _end(self, place: int, watch: _Watch, outcome: ColdResult | None, now: float) -> None:
-        tier = self._tier_health.tiers[place]
-        limits = self._limits[place]
-        if self._watches.get(place) is not watch or not tier.is_readable:
+    def _end(
+        self, tier_index: TierIndex, watch: _Watch, outcome: ColdResult | None, now: float
+    ) -> None:
+        tier = self._tier_health.tiers[tier_index]
+        limits = self._limits[tier_index]
+        if self._watches.get(tier_index) is not watch or not tier.is_readable:
             return
         watch.is_probing = False
         watch.due = now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
-            self._recovery.succeeded(place, is_write=True, now=now)
-        elif self._is_evidence(place, outcome, now):
+            self._recovery.succeeded(tier_index, is_write=True, now=now)
+        elif self._is_evidence(tier_index, outcome, now):
             tier.count_error(outcome, now)
             watch.failures += 1
             if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
                 detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"
-                self._tier_health.trip(place, Failure(outcome.kind, detail), now)
+                self._tier_health.trip(tier_index, Failure(outcome.kind, detail), now)
         if watch.failures < limits.trip_rate * watch.probes:
-            self._trust(place, now)
+            self._trust(tier_index, now)
 
-    def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
+    def _is_evidence(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
         """Handle a failed probe, and return whether it counts toward failing the tier over.
 
         A full or read-only disk starts the same recovery as after a failed write, such as shrinking
         the tier. A read-only error does not count once the tier is in read-only mode.
         """
         if failure.kind in _HAVE_STRATEGY:
-            strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
-            if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
+            strategy = self._recovery.failed(
+                tier_index, failure, now, FailedOperation(is_write=True)
+            )
+            if tier_index == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
                 trim(self._store, self._queue, self._store.budget.log_room, now)
-        is_degraded = self._tier_health.tiers[place].is_read_only
+        is_degraded = self._tier_health.tiers[tier_index].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 
 
@@ -320,9 +325,9 @@ class ReadOnlyProber(Job):
             self._recovery.write_succeeded(COLD)
 
 
-def probe_memory(store: EntryStore, place: int) -> Failure | None:
+def probe_memory(store: EntryStore, tier_index: TierIndex) -> Failure | None:
     """Write and read back a test entry in the hot or warm tier. Return the failure, if any."""
-    if place == HOT:
+    if tier_index == HOT:
         return _probe_hot(store.hot)
     return _probe_warm(store.warm, store.packed.packer)
 

@@ -35,7 +35,7 @@ class Reclaimer(Job):
     _store: EntryStore
     _parts: PartService
     _writer: BlockWriter
-    _hand: SecondChance
+    _second_chance: SecondChance
     _ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
@@ -75,12 +75,14 @@ class Reclaimer(Job):
     def _give_up(self) -> None:
         self._task.cancel()
         self._wanted = 0
-        self._hand.compact(0)
+        self._second_chance.compact(0)
 
     def _round(self, number: int) -> Steps[None]:
         store = self._store
-        marks = set(store.clears)
-        yield from self._task.until(lambda: not store.is_loading and marks.isdisjoint(store.clears))
+        tombstones = set(store.clears)
+        yield from self._task.until(
+            lambda: not store.is_loading and tombstones.isdisjoint(store.clears)
+        )
         yield from self._parts.collector.check_all()
         ended = set(store.parts.ended)
         yield from self._task.until(lambda: self._parts.are_removed(ended))
@@ -96,8 +98,8 @@ class Reclaimer(Job):
         if DEAD_SHARE * (budget.log_bytes - budget.live_log_bytes) <= budget.log_bytes:
             return
         yield from self._drop_dead_files()  # so the entries that are moved begin a new file
-        self._hand.compact(log.end)
-        yield from self._task.until(lambda: not self._hand.is_compacting)
+        self._second_chance.compact(log.end)
+        yield from self._task.until(lambda: not self._second_chance.is_compacting)
         yield from self._drop_dead_files()
 
     def _drop_dead_files(self) -> Steps[None]:

@@ -34,14 +34,14 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tasks import Done, Steps, Task
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.store.background import Lane, step_of, work_of
+from tiercluster.node.store.background import Throttle, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
 from tiercluster.node.store.parts.part_table import HeldPart
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
-from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.operations.parts import RELAYED_PIECES, bytes_of
 
 PAGE_PARTS = 512  # that the shard handles in one turn
@@ -62,8 +62,10 @@ class _Scrub(Job):
     A scrub counts as busy only while it hurries, that is, goes on without its usual pauses.
     """
 
-    def __init__(self, store: EntryStore, queue: ColdQueue, files: PartFiles, lane: Lane) -> None:
-        self._lane = lane
+    def __init__(
+        self, store: EntryStore, queue: ColdQueue, files: PartFiles, throttle: Throttle
+    ) -> None:
+        self._throttle = throttle
         self._store = store
         self._parts = store.parts
         self._queue = queue
@@ -77,7 +79,7 @@ class _Scrub(Job):
 
     def _is_due(self) -> bool:
         now = self._task.now
-        return (now >= self._due or self.is_busy) and self._may_read and self._lane.allows(now)
+        return (now >= self._due or self.is_busy) and self._may_read and self._throttle.allows(now)
 
     def _ask(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
         """Send a command to the cold process, and return its outcome."""
@@ -123,7 +125,7 @@ class LightScrub(_Scrub):
 
     def _check(self, page: list[HeldPart]) -> Steps[None]:
         stored = [held for held in page if held.is_stored]
-        self._lane.spend(work_of(checks=len(stored)), self._task.now)
+        self._throttle.spend(work_of(checks=len(stored)), self._task.now)
         packed = cbor2.dumps([held.part.pack() for held in stored])
         outcome = yield from self._ask(partial(ColdCheckParts, parts=packed))
         if isinstance(outcome, ColdPartDone) and self._may_read:
@@ -143,12 +145,12 @@ class DeepScrub(_Scrub):
         store: EntryStore,
         queue: ColdQueue,
         files: PartFiles,
-        lane: Lane,
+        throttle: Throttle,
         wall: WallClock,
         is_trusted: Callable[[], bool],
         now: float,
     ) -> None:
-        super().__init__(store, queue, files, lane)
+        super().__init__(store, queue, files, throttle)
         self._wall = wall
         self._is_trusted = is_trusted
         self._tier = store.tier_health.tiers[COLD]
@@ -194,9 +196,9 @@ class DeepScrub(_Scrub):
         for slot in *range(self._first_slot, SLOTS), *range(self._first_slot):
             for held in by_slot.pop(slot, ()):
                 yield from self._read_part(held)
-            words = ALL_WORDS
-            while words and slot in self._store.ledger_index.index.leaves:
-                words = yield from self._read_rows(slot, words)
+            key_hashes = ALL_KEY_HASHES
+            while key_hashes and slot in self._store.ledger_index.index.leaves:
+                key_hashes = yield from self._read_rows(slot, key_hashes)
 
     def _count(self, size_bytes: int, work_s: float) -> None:
         """Count a read, and delay the next to keep to the scrub's pace and the node's budget."""
@@ -208,7 +210,7 @@ class DeepScrub(_Scrub):
         since = min(max(self._due, now - PAGE_S), now)
         self._due = since + size_bytes / bytes_per_s
         self.read_bytes += size_bytes
-        self._lane.spend(work_s, now)
+        self._throttle.spend(work_s, now)
 
     # --- parts ------------------------------------------------------------------------------------
 
@@ -240,12 +242,12 @@ class DeepScrub(_Scrub):
 
     # --- rows -------------------------------------------------------------------------------------
 
-    def _read_rows(self, slot: int, words: range) -> Steps[range]:
+    def _read_rows(self, slot: int, key_hashes: range) -> Steps[range]:
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
         lifetime = ledger.lifetime
-        page, rest = self._page(slot, words)
+        page, rest = self._page(slot, key_hashes)
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
         for heads in True, False:  # the ledger stores a row's head apart from its block
             outcome = yield from self._ask(partial(read, heads=heads))
@@ -257,12 +259,12 @@ class DeepScrub(_Scrub):
                 self._tier.doubt()
             elif ledger.is_evicting:  # the commit's answer will name the rows that are absent
                 continue
-            for (word, address), block in zip(page.values(), outcome.blocks, strict=True):
+            for (key_hash, address), block in zip(page.values(), outcome.blocks, strict=True):
                 if block is None and lifetime == ledger.lifetime:
-                    self._store.discard_damaged(slot, address, range(word, word + 1))
+                    self._store.discard_damaged(slot, address, range(key_hash, key_hash + 1))
         return rest
 
-    def _page(self, slot: int, words: range) -> tuple[dict[int, tuple[int, int]], range]:
+    def _page(self, slot: int, key_hashes: range) -> tuple[dict[int, tuple[int, int]], range]:
         """Choose the next live rows to verify.
 
         Returns:
@@ -272,12 +274,14 @@ class DeepScrub(_Scrub):
         page: dict[int, tuple[int, int]] = {}
         page_bytes = 0
         step = step_of(is_small=True)  # the reads of clients queue behind it
-        rows = ledger.rows(slot, words, with_copied=True)
-        for seen, (word, address, expires) in enumerate(rows):
-            if (seen >= step.entries or page_bytes >= step.size_bytes) and word > words.start:
-                return page, ALL_WORDS[word:]
+        rows = ledger.rows(slot, key_hashes, with_copied=True)
+        for seen, (key_hash, address, expires) in enumerate(rows):
+            if (
+                seen >= step.entries or page_bytes >= step.size_bytes
+            ) and key_hash > key_hashes.start:
+                return page, ALL_KEY_HASHES[key_hash:]
             _, number, size_bytes = ledger.locate(address)
             if number and expires > self._task.now:
-                page[number] = word, address
+                page[number] = key_hash, address
                 page_bytes += size_bytes
         return page, range(0)

@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Job
+from tiercluster.node.common.tier_index import COLD, GONE, TIER_INDEXES
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
@@ -36,7 +37,6 @@ from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.parts.part_table import LargeValue
 from tiercluster.node.store.tables.key_hashes import SHARED, TAG_BITS
 from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
-from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ENTRIES = 50_000  # of the index; a smaller one is counted in full
@@ -237,7 +237,11 @@ class _Count:
         self.work_us = 0.0
         self.big: tuple[tuple[bytes, int], ...] = ()
         self._slots = list(compress(range(SLOTS), store.owned))
-        out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
+        out = [
+            tier_index
+            for tier_index, live in zip(TIER_INDEXES, store.tier_health.live, strict=True)
+            if live == NOT_LIVE
+        ]
         is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
         indexed = store.packed.index.count + store.ledger_index.count
@@ -355,7 +359,9 @@ class _Count:
             for start, end in stretches:
                 self._count_stretch(index, slot, leaf, start, end)
             larger = self._find_candidates(index, slot, leaf) if self.wish is Wish.KEYS else 0
-            yield ENTRY_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
+            yield (
+                ENTRY_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.key_hashes)
+            )
 
     def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
         """Divide one section (leaf) of the key index into ranges, to sample one record from each.
@@ -366,14 +372,14 @@ class _Count:
         Returns:
             The (start, end) of each range, and the number of cuts that are left.
         """
-        words = leaf.words
+        key_hashes = leaf.key_hashes
         start = 0
         stretches = []
-        while start < len(words):
-            end = min(start + self._stride, len(words))
-            hashed = words[start] >> TAG_BITS
-            if cuts and hashed != words[end - 1] >> TAG_BITS:
-                end = bisect_left(words, hashed + 1 << TAG_BITS, start, end)
+        while start < len(key_hashes):
+            end = min(start + self._stride, len(key_hashes))
+            hashed = key_hashes[start] >> TAG_BITS
+            if cuts and hashed != key_hashes[end - 1] >> TAG_BITS:
+                end = bisect_left(key_hashes, hashed + 1 << TAG_BITS, start, end)
                 cuts = cuts - 1
             stretches.append((start, end))
             start = end
@@ -388,14 +394,14 @@ class _Count:
         which one they belong to. Sizes are summed where possible: a sample would miss the few
         entries that may take most of the room.
         """
-        words = leaf.words
+        key_hashes = leaf.key_hashes
         count = end - start
-        at = start + words[start] % count  # pseudo-random: an index word ends in a key's hash
+        at = start + key_hashes[start] % count  # pseudo-random: an index word ends in a key's hash
         if not (address := self._address_of(index, slot, leaf, at)):
             return
-        is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
+        is_mixed = key_hashes[start] >> TAG_BITS != key_hashes[end - 1] >> TAG_BITS
         sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
-        found = self._sum(words[at] >> TAG_BITS)
+        found = self._sum(key_hashes[at] >> TAG_BITS)
         size_bytes = sum(map(SIZES.__getitem__, sizes)) * count / len(sizes)
         found.add(count, size_bytes, SIZES[max(sizes)])
         if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
@@ -426,7 +432,7 @@ class _Count:
         """
         if (
             leaf.expiries[at] + index.shift_s <= self._now
-            or leaf.words[at] >> TAG_BITS in self._uncounted
+            or leaf.key_hashes[at] >> TAG_BITS in self._uncounted
         ):
             return 0
         address = index.address(leaf.locations[at])
@@ -434,8 +440,8 @@ class _Count:
             if self._store.ledger_index.is_copied(id := slot << ROW_BITS | address):
                 return 0
             address = address_of(id)
-        place = self._store.locate(address)[0]
-        return 0 if place == GONE or self._store.is_out(place) else address
+        tier_index = self._store.locate(address)[0]
+        return 0 if tier_index == GONE or self._store.is_out(tier_index) else address
 
     # --- what has to be read ----------------------------------------------------------------------
 

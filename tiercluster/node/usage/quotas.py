@@ -31,6 +31,7 @@ from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.tier_index import COLD, HOT, WARM
 from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SLACK_SHARE, SPARED_SHARE, Account
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.retention import pinned_for
@@ -41,7 +42,6 @@ from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.node.store.tables.packed_index import SIZES, PackedIndex
-from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
@@ -390,7 +390,7 @@ class _Entries:
         own = Space(account.name).all_prefixes()
         scope = scope_prefix(account.name).encode()
         # The range of index hashes for each prefix; the first is that of the user's own keys.
-        self._words = [*map(store.hashes.words_of, own)]
+        self._key_hashes = [*map(store.hashes.hash_range_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes
@@ -429,7 +429,7 @@ class _Entries:
         for slot in [*ledger.index.leaves]:
             for leaf in ledger.index.leaves.get(slot, [])[:]:
                 is_current = leaf in ledger.index.leaves.get(slot, ())
-                own = self._words[:1]
+                own = self._key_hashes[:1]
                 rows = ledger.index.unexpired(leaf, own, self._clock()) if is_current else []
                 merits = list[int]()
                 sizes = list[float]()
@@ -534,9 +534,9 @@ class _Entries:
                     if not self._spares_expired(sizes[key]):
                         self._store.forget(key, slot)
                         del sizes[key]
-                elif (place := self._store.place_of(key, slot, self._clock())) in (WARM, COLD):
+                elif (tier_index := self._store.tier_of(key, slot, self._clock())) in (WARM, COLD):
                     lower.append(key)
-                elif place != HOT:
+                elif tier_index != HOT:
                     del sizes[key]
             ranks = range(start, start + len(lower))
             yield _Chunk(
@@ -555,8 +555,8 @@ class _Entries:
         """
         packed = self._store.packed
 
-        def evict(slot: int, address: int, word: int) -> bool:
-            packed.index.pop(slot, word, address)
+        def evict(slot: int, address: int, key_hash: int) -> bool:
+            packed.index.pop(slot, key_hash, address)
             return packed.release(address)
 
         return self._indexed(lambda: packed.index, evict)
@@ -571,10 +571,10 @@ class _Entries:
         ledger = self._store.ledger_index
         counts = self._store.is_disk_writable
 
-        def evict(slot: int, rank: int, word: int) -> bool:
+        def evict(slot: int, rank: int, key_hash: int) -> bool:
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
             return ledger.is_open and ledger.discard(
-                slot, address_of(slot << ROW_BITS | rank % _PINNED), range(word, word + 1)
+                slot, address_of(slot << ROW_BITS | rank % _PINNED), range(key_hash, key_hash + 1)
             )
 
         return self._indexed(lambda: ledger.index, evict) if counts else iter(())
@@ -586,11 +586,15 @@ class _Entries:
         for slot in [*index().leaves]:
             for leaf in index().leaves.get(slot, [])[:]:
                 is_current = leaf in index().leaves.get(slot, ())
-                expired = index().expired(leaf, self._words, self._clock()) if is_current else []
-                for address, word, size in expired:
+                expired = (
+                    index().expired(leaf, self._key_hashes, self._clock()) if is_current else []
+                )
+                for address, key_hash, size in expired:
                     if not self._spares_expired(_CHARGED[size]):
-                        evict(slot, address, word)
-                entries = index().unexpired(leaf, self._words, self._clock()) if is_current else []
+                        evict(slot, address, key_hash)
+                entries = (
+                    index().unexpired(leaf, self._key_hashes, self._clock()) if is_current else []
+                )
                 each_us = ENTRY_US
                 if index() is ledger.index:
                     first = slot << ROW_BITS
@@ -598,20 +602,22 @@ class _Entries:
                     if self._spares_any:
                         entries = [self._pinned_if_spared(slot, *entry) for entry in entries]
                         each_us += WORTH_US
-                addresses, words, sizes = zip(*entries, strict=True) if entries else ((), (), ())
+                addresses, key_hashes, sizes = (
+                    zip(*entries, strict=True) if entries else ((), (), ())
+                )
                 yield _Chunk(
                     addresses,
                     [_CHARGED[at] for at in sizes],
-                    words,
+                    key_hashes,
                     partial(evict, slot),
                     LOOKUP_US * (1 + len(expired)) + each_us * len(entries),
                 )
 
     def _pinned_if_spared(
-        self, slot: int, number: int, word: int, size: int
+        self, slot: int, number: int, key_hash: int, size: int
     ) -> tuple[int, int, int]:
-        is_spared = word in self._words[0] and self._is_spared(slot << ROW_BITS | number)
-        return number + _PINNED if is_spared else number, word, size
+        is_spared = key_hash in self._key_hashes[0] and self._is_spared(slot << ROW_BITS | number)
+        return number + _PINNED if is_spared else number, key_hash, size
 
     def _spares_expired(self, size_bytes: float) -> bool:
         """Count an expired entry's size, and return whether the entry may stay stored for now.

@@ -33,7 +33,7 @@ from tiercluster.platforms.traffic import traffic_of
 from .direct_port import ID_BYTES
 from .peer_links import SEND_MESSAGES, tune
 from .poller import Poller
-from .resources import REMEDY, client_places
+from .resources import REMEDY, client_connection_table
 
 MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
@@ -83,7 +83,7 @@ class ClientPort:
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)
-        self.connections = Connections(router, client_places())
+        self.connections = Connections(router, client_connection_table())
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
             self._identities, self._drop, self._application_of, _is_sending, settings.memory
@@ -95,7 +95,7 @@ class ClientPort:
         self._caller = b"", b""  # the identity and the key of the last request
         self._log_full_at = 0.0
         self._access = (
-            Access(keys, settings.credentials, settings.key_name)
+            KeyAuthorizer(keys, settings.credentials, settings.key_name)
             if keys and settings.credentials
             else None
         )
@@ -339,10 +339,11 @@ def _inode_of(descriptor: int) -> int | None:
         return None
 
 
-class Access:
+class KeyAuthorizer:
     """Maps public keys to credentials, and makes ZeroMQ's authenticator admit only those keys.
 
-    A node without keys (loopback, or --insecure) has no `Access`, and everybody may do everything.
+    A node without keys (loopback, or --insecure) has no `KeyAuthorizer`, and everybody may do
+    everything.
 
     Args:
         directory: The directory with this node's credentials.

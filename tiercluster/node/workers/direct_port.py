@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from tiercluster.cluster.large.tickets import MAGIC, PREAMBLE_BYTES
-from tiercluster.cluster.net.stream import READ_BYTES, Stream
+from tiercluster.cluster.net.stream import READ_BYTES, TcpStream
 from tiercluster.cluster.net.tls import TlsStream, server_context
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import WireError
@@ -41,11 +41,11 @@ from tiercluster.common.addresses import join, resolve
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import (
     CLOGGED_BYTES,
-    STRANGER_READ_BYTES,
+    UNAUTHENTICATED_READ_BYTES,
     Connection,
     ConnectionLimits,
-    Strangers,
     TimeSlice,
+    UnauthenticatedConnections,
     UnreadAnswers,
 )
 from tiercluster.node.access.check import ANYBODY, Credential
@@ -98,7 +98,7 @@ class DirectPort:
         self._clients = ConnectionLimits[TcpClient](self._drop_for, answers, memory)
         # The queue of connections with work to do, oldest first, each with its ready events.
         self._line: dict[TcpClient, int] = {}
-        self._strangers = Strangers[TcpClient]() if keys else None
+        self._unauthenticated = UnauthenticatedConnections[TcpClient]() if keys else None
         # The queue of unauthenticated connections with work to do. None stands for the listener.
         self._lobby: dict[TcpClient | None, None] = {}
         self.time_slice = TimeSlice(monotonic)
@@ -231,7 +231,7 @@ class DirectPort:
         line = self._line
         for client, events in ready.items():
             if type(client) is TcpClient:
-                if self._strangers is None or client.is_identified:
+                if self._unauthenticated is None or client.is_identified:
                     line[client] = events
                 elif not client.is_closed:
                     self._watch(client, may_read=False)
@@ -243,7 +243,7 @@ class DirectPort:
                 if not line or not self.time_slice.has_time():
                     break
         if self in ready:
-            if self._strangers is None:
+            if self._unauthenticated is None:
                 self._accept(ACCEPTS)
             else:
                 self._watch_listener(0)
@@ -260,24 +260,24 @@ class DirectPort:
         up.
         """
         lobby = self._lobby
-        strangers = self._strangers
-        assert strangers is not None
-        while lobby and now >= strangers.due:
+        unauthenticated = self._unauthenticated
+        assert unauthenticated is not None
+        while lobby and now >= unauthenticated.due:
             client = next(iter(lobby))
             began = time.thread_time()
             del lobby[client]
             if client is None:
                 self._watch_listener(READ)
                 self._accept(1)
-            elif strangers.may_read(client):
+            elif unauthenticated.may_read(client):
                 self._watch(client, may_read=True)
                 self._serve(client, READ)
                 if client.is_identified:
-                    strangers.remove(client)
+                    unauthenticated.remove(client)
             else:
                 self._drop_for(client, "unknown")
-            strangers.spend(time.thread_time() - began, now)
-        return min(strangers.due, self._chores_at) if lobby else self._chores_at
+            unauthenticated.spend(time.thread_time() - began, now)
+        return min(unauthenticated.due, self._chores_at) if lobby else self._chores_at
 
     def _serve(self, client: TcpClient, events: int) -> None:
         if client.is_closed:
@@ -344,9 +344,13 @@ class DirectPort:
             self._open(connection, join(*where[:2]))
 
     def _make_room(self) -> None:
-        strangers = self._strangers
-        oldest = strangers.oldest if strangers is not None else None
-        if strangers and oldest and (strangers.is_full or len(self._clients) >= self._limit):
+        unauthenticated = self._unauthenticated
+        oldest = unauthenticated.oldest if unauthenticated is not None else None
+        if (
+            unauthenticated
+            and oldest
+            and (unauthenticated.is_full or len(self._clients) >= self._limit)
+        ):
             self._drop_for(oldest, "unknown")
 
     def _open(self, connection: socket.socket, address: str) -> None:
@@ -359,8 +363,8 @@ class DirectPort:
             return
         self._connections[client.identity] = client
         self._clients.add(client)
-        if self._strangers is not None:
-            self._strangers.add(client)
+        if self._unauthenticated is not None:
+            self._unauthenticated.add(client)
         self._poller.watch(connection.fileno(), client.events, client)
 
     def _flush(self, client: TcpClient) -> None:
@@ -391,7 +395,7 @@ class DirectPort:
     def _drop_for(self, client: TcpClient, reason: str) -> None:
         self._counters["direct_clients_dropped"] += 1
         self._counters[f"direct_clients_dropped_{reason}"] += 1
-        if self._strangers is None or client.is_identified:  # strangers are only counted
+        if self._unauthenticated is None or client.is_identified:  # strangers are only counted
             log.warning(
                 "direct_client_dropped",
                 address=client.address,
@@ -410,8 +414,8 @@ class DirectPort:
         if client.key and client.sender is not None:
             self._places[client.application] -= 1
         self._clients.remove(client)
-        if self._strangers is not None:
-            self._strangers.remove(client)
+        if self._unauthenticated is not None:
+            self._unauthenticated.remove(client)
             self._lobby.pop(client, None)
         self._poller.watch(client.socket.fileno(), 0, None)
         client.socket.close()
@@ -447,7 +451,7 @@ class TcpClient(Connection):
     ) -> None:
         super().__init__(now)
         self.socket = connection
-        self.stream = Stream(connection) if port.tls is None else TlsStream(connection, port.tls)
+        self.stream = TcpStream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
         self.events = READ
         self.is_new = port.on_channel is not None
@@ -478,10 +482,10 @@ class TcpClient(Connection):
     def read(self) -> None:
         """Read what has arrived on the socket, and start the requests that it completes."""
         stream = self.stream
-        is_cheap = type(stream) is Stream or self.is_identified
+        is_cheap = type(stream) is TcpStream or self.is_identified
         for _ in range(READS):
             try:
-                most = READ_BYTES if is_cheap else STRANGER_READ_BYTES
+                most = READ_BYTES if is_cheap else UNAUTHENTICATED_READ_BYTES
                 data = stream.receive(self._body, most=most)
             except BlockingIOError:
                 break

@@ -32,14 +32,14 @@ PASSWORD = "password"
 
 
 @dataclass(frozen=True, slots=True)
-class EtcdPlace:
+class EtcdLocation:
     """The addresses of etcd's members, and the prefix of the tier map's keys."""
 
     endpoints: tuple[str, ...]
     name: str
 
     @classmethod
-    def parse(cls, text: str) -> EtcdPlace:
+    def parse(cls, text: str) -> EtcdLocation:
         """Parse ``etcd://HOST:2379,HOST:2379/NAME``; ValueError says what is wrong."""
         hosts, _, name = text.removeprefix(SCHEME).partition("/")
         is_name = name.isprintable() and " " not in name and 0 < len(name.encode()) < MAX_NAME_BYTES
@@ -103,15 +103,15 @@ def _text(file: Path) -> str:
     return text
 
 
-class Gateway:
+class EtcdClient:
     """An HTTP client for etcd that uses one member, and moves to the next after a failure.
 
     Only one thread may use it. Every call ends within a few times CALL_S. The directory ``secrets``
     is read again for every connection, so that renewed files are used.
     """
 
-    def __init__(self, place: EtcdPlace, secrets: Path | None = None) -> None:
-        self._place = place
+    def __init__(self, location: EtcdLocation, secrets: Path | None = None) -> None:
+        self._location = location
         self._secrets = secrets
         self._failures = 0
         self._token = ""
@@ -121,7 +121,7 @@ class Gateway:
 
     @property
     def endpoint(self) -> str:
-        return self._place.endpoints[self._failures % len(self._place.endpoints)]
+        return self._location.endpoints[self._failures % len(self._location.endpoints)]
 
     def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Send a request and return the response. After an EtcdError its outcome is unknown."""
@@ -136,7 +136,7 @@ class Gateway:
         Raises:
             EtcdError: etcd is unreachable, has no quorum, or does not let this node read its map.
         """
-        self.call("/v3/kv/range", {"key": b64(f"{self._place.name}/state"), "count_only": True})
+        self.call("/v3/kv/range", {"key": b64(f"{self._location.name}/state"), "count_only": True})
 
     @contextmanager
     def _failing_over(self) -> Iterator[None]:
@@ -181,7 +181,7 @@ class Gateway:
     def _open_watch(self) -> socket.socket:
         connection = self._connect()
         try:
-            name = f"{self._place.name}/"
+            name = f"{self._location.name}/"
             body = {"create_request": {"key": b64(name), "range_end": b64(range_end(name))}}
             connection.request("POST", "/v3/watch", json.dumps(body), self._headers())
             watch: socket.socket = connection.sock

@@ -52,7 +52,7 @@ from tiercluster.node.monitoring.page.document import (
     usage_document,
 )
 from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
-from tiercluster.node.monitoring.page.turns import Turns
+from tiercluster.node.monitoring.page.round_robin import RoundRobin
 from tiercluster.tiermap import NodeState, TierMap
 
 GetView = Callable[[], NodeView]
@@ -312,8 +312,8 @@ class StatusPage:
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
         self._members = members
-        self._turns = Turns[NodeStatus](view().node, MAX_MEMBERS)
-        self._usage_turns = Turns[NodeUsage](view().node, MAX_MEMBERS)
+        self._turns = RoundRobin[NodeStatus](view().node, MAX_MEMBERS)
+        self._usage_turns = RoundRobin[NodeUsage](view().node, MAX_MEMBERS)
         self._lock = threading.Lock()
         self._snapshot = PageState()
         self._changes = Changes()

@@ -19,7 +19,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.etcd import EtcdDriver, EtcdError, MapLog
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
 
-from .etcd_gateway import Gateway
+from .etcd_gateway import EtcdClient
 from .inbox import Inbox
 
 BEAT_S = 0.5  # between reads while nothing happens; they prove that etcd has a quorum
@@ -47,7 +47,7 @@ class MapOnEtcd:
         self,
         node: str,
         name: str,
-        gateway: Gateway,
+        gateway: EtcdClient,
         deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
         self._gateway = gateway

@@ -57,9 +57,9 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
-from . import arrears_file
+from . import missed_changes_file
 from .control import ControlWorker
-from .etcd_gateway import EtcdPlace, Gateway, load_secrets
+from .etcd_gateway import EtcdClient, EtcdLocation, load_secrets
 from .inbox import Inbox
 from .logs import log_to_stderr
 from .map_on_etcd import MapOnEtcd
@@ -207,7 +207,7 @@ class Node:
         self._lock = _lock(settings.data)
         flags = settings.peers
         found = _examine(settings.data)
-        arrears = _read_arrears(settings.data)
+        missed_changes = _read_missed_changes(settings.data)
         settings, saved = _plan_start(settings, found)
         self._settings = settings
         keys = _load_keys(settings)
@@ -236,7 +236,7 @@ class Node:
             saved=saved,
             save=self._saver.save,
         )
-        self._shard = ShardWorker(settings, process_id, self.control.report, keys, arrears)
+        self._shard = ShardWorker(settings, process_id, self.control.report, keys, missed_changes)
         self._http = None
         if settings.http:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
@@ -379,10 +379,12 @@ def _map_on_etcd(
 ) -> MapOnEtcd:
     try:
         load_secrets(settings.map_secrets)
-        place = EtcdPlace.parse(settings.map)
+        location = EtcdLocation.parse(settings.map)
     except ValueError as error:
         raise WrongSettings(f"--map, --map-secrets: {error}") from error
-    return MapOnEtcd(settings.id, place.name, Gateway(place, settings.map_secrets), deliver)
+    return MapOnEtcd(
+        settings.id, location.name, EtcdClient(location, settings.map_secrets), deliver
+    )
 
 
 def _examine(data: Path) -> DataFound:
@@ -397,13 +399,12 @@ def _examine(data: Path) -> DataFound:
     return examine(data)
 
 
-def _read_arrears(data: Path) -> bytes:
+def _read_missed_changes(data: Path) -> bytes:
     try:
-        return arrears_file.read_arrears(data)
+        return missed_changes_file.read_missed_changes(data)
     except OSError as error:
-        text = (
-            f"cannot read {data / arrears_file.NAME}: {error.strerror}; repair or delete that file"
-        )
+        path = data / missed_changes_file.NAME
+        text = f"cannot read {path}: {error.strerror}; repair or delete that file"
         raise StartError(text) from error
 
 

@@ -23,7 +23,7 @@ import zmq
 from zmq.utils import z85
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
+from tiercluster.cluster.net.listener import Connections, ConnectionTable, Listener, source_of
 from tiercluster.common.addresses import is_wildcard, split, versions
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
@@ -80,7 +80,7 @@ class ZmqWire:
         try:
             self._zap = self._open_zap() if settings.keys else None
             self._listener = self._open_listener()
-            self._connections = Connections(self._listener, Places(MAX_CONNECTIONS))
+            self._connections = Connections(self._listener, ConnectionTable(MAX_CONNECTIONS))
             self._port = Listener(self._listener, settings.raft_address)
             self._port.bind()
             self._dialers = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.cluster.net.listener import Places
+from tiercluster.cluster.net.listener import ConnectionTable
 from tiercluster.node.settings import MiB
 from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
 
@@ -25,10 +25,10 @@ def raise_limit() -> None:
     raise_open_file_limit(MAX_DESCRIPTORS)
 
 
-def client_places() -> Places:
+def client_connection_table() -> ConnectionTable:
     """Return the connection limit of the client port, which leaves room for the direct port."""
     limit = _limit() - tcp_places()
-    return Places(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
+    return ConnectionTable(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
 
 
 def tcp_places() -> int:

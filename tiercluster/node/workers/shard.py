@@ -46,12 +46,12 @@ from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.heap import resident_bytes, return_holes
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
-from .arrears_file import save_arrears
 from .client_port import ClientPort
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .inbox import Inbox
 from .memory_watch import MemoryWatch
+from .missed_changes_file import save_missed_changes
 from .peer_links import PeerLinks
 from .poller import Poller
 from .resources import tcp_places
@@ -76,14 +76,14 @@ class ShardWorker:
         process_id: str,
         tell_control: Callable[[ShardReport], object],
         keys: NodeKeys | None = None,
-        arrears: bytes = b"",
+        missed_changes: bytes = b"",
     ) -> None:
         self._settings = settings
         self._has_keys = keys is not None
         self._needs_trailers = self._has_keys and settings.memory.size_bytes is not None
         self._tell_control = tell_control
-        self._arrears = arrears
-        self._had_arrears = bool(arrears)
+        self._missed_changes = missed_changes
+        self._had_missed_changes = bool(missed_changes)
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS)
@@ -174,8 +174,8 @@ class ShardWorker:
         router = self._clients.socket
         monitor = self._clients.connections.monitor
         memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
-        loop.start(boot_id(), is_cold_starting=True, arrears=self._arrears)
-        self._arrears = b""  # they are as large as the index
+        loop.start(boot_id(), is_cold_starting=True, missed_changes=self._missed_changes)
+        self._missed_changes = b""  # they are as large as the index
         while not core.is_stopped:
             due = direct.due
             if memory.due < due:
@@ -287,8 +287,8 @@ class ShardWorker:
     # --- the core's `Outbound` --------------------------------------------------------------------
 
     def tell_control(self, report: ShardReport) -> object:
-        if type(report) is StoreClosed and (report.arrears or self._had_arrears):
-            report = save_arrears(self._settings, report)  # no request waits any more
+        if type(report) is StoreClosed and (report.missed_changes or self._had_missed_changes):
+            report = save_missed_changes(self._settings, report)  # no request waits any more
         return self._tell_control(report)
 
     def reply(self, identity: bytes, reply: Reply) -> bool:

@@ -133,7 +133,9 @@ def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
         return unknown(command.node)
     if command.known > tier_map.version:
         return stale(f"the map has version {tier_map.version}, not {command.known}")
-    if tier_map.is_stopped:  # or it would void the header that the stop saves with the arrears
+    if (
+        tier_map.is_stopped
+    ):  # or it would void the header that the stop saves with the missed changes
         return stale(tier_map.why_stopped)
     if command.known <= member.ledger_void_until:
         return noop(f"the ledger of {member.id} is void already")

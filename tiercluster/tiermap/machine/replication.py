@@ -39,7 +39,7 @@ from tiercluster.tiermap.types import (
     Member,
     MemberState,
     NodeState,
-    Places,
+    RingEntries,
     TierMap,
 )
 
@@ -260,7 +260,7 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
     return with_drained_disks_unplaced(after, version)
 
 
-def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> Places:
+def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> RingEntries:
     """Return the previous hash ring, if it must keep assigning keys during a rebalance.
 
     It stays in force until all members have copied the entries that the new ring assigns to them.

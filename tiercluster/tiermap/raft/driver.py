@@ -15,7 +15,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from tiercluster.tiermap import are_strangers
+from tiercluster.tiermap import are_different_clusters
 
 from .consensus import Application
 from .events import Applied, BarrierDone, ConsensusEvent, Healed, LeaderStatus, RaftCounters, Sick
@@ -174,7 +174,7 @@ class RaftDriver(Generic[S]):
         state = consensus.state
         last = self._state
         if state is not last and (
-            version(state) >= version(last) or are_strangers(founded(state), founded(last))
+            version(state) >= version(last) or are_different_clusters(founded(state), founded(last))
         ):
             self._state = state
             events.append(Applied(state))

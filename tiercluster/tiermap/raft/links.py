@@ -28,7 +28,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tiercluster.common.codec import other_protocol
-from tiercluster.tiermap import are_strangers
+from tiercluster.tiermap import are_different_clusters
 
 from .messages import Body, OtherRaftProtocol, PeerHello, Raft, decode, encode_hello, encode_raft
 
@@ -186,7 +186,7 @@ class Links(Transport):  # type: ignore[misc]
         if (hello.cluster, hello.sender, hello.to) != (self._cluster, peer.node.id, self._id):
             self.refused += 1
             return
-        if are_strangers(hello.founded, self.status().founded):
+        if are_different_clusters(hello.founded, self.status().founded):
             self._refuse(peer, "it belongs to another cluster of this name")
             return
         if hello.address:

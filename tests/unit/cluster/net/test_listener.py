@@ -9,11 +9,11 @@ from contextlib import closing
 import pytest
 import zmq
 
-from tiercluster.cluster.net.listener import Connections, Listener, Places
+from tiercluster.cluster.net.listener import Connections, ConnectionTable, Listener
 
 
 def test_a_connection_beyond_the_limit_is_dropped() -> None:
-    places = Places(3)
+    places = ConnectionTable(3)
     assert [places.accepted(fd) for fd in (7, 8, 9, 10)] == [(), (), (), (10,)]
     places.gone(10)
     assert places.accepted(9) == ()  # the same descriptor, a newer connection
@@ -23,7 +23,7 @@ def test_a_connection_beyond_the_limit_is_dropped() -> None:
 
 
 def test_a_connection_beyond_the_limit_stays_until_it_is_told_or_has_room() -> None:
-    places = Places(2, surplus=2)
+    places = ConnectionTable(2, surplus=2)
     assert [places.accepted(fd) for fd in (1, 2, 3, 4)] == [(), (), (), ()]
     assert places.without_room() == {3, 4}
     assert places.accepted(5) == (3,)
@@ -42,7 +42,7 @@ def port() -> Iterator[tuple[Listener, Connections, socket.socket]]:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             host, number = probe.getsockname()
         listener = Listener(router, f"{host}:{number}")
-        with closing(Connections(router, Places(1))) as connections:
+        with closing(Connections(router, ConnectionTable(1))) as connections:
             listener.bind()
             with socket.create_connection((host, number)) as client:
                 assert connections.monitor.poll(120_000)

@@ -14,8 +14,8 @@ from tiercluster.cluster.net.pulse import (
     QUEUED_SILENT_S,
     REDIAL_S,
     SILENT_S,
+    NetworkPath,
     Pulse,
-    Route,
 )
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.platforms.traffic import Traffic, traffic_of
@@ -24,11 +24,11 @@ PONG_BYTES = 40
 
 
 class Wire:
-    def __init__(self, route: Route | None = None) -> None:
+    def __init__(self, route: NetworkPath | None = None) -> None:
         self.now, self.received_bytes = 100.0, 0
         self.round_trip = RoundTrip()
         self.pulse = Pulse(
-            self.round_trip, route or Route(), lambda _: Traffic(self.received_bytes)
+            self.round_trip, route or NetworkPath(), lambda _: Traffic(self.received_bytes)
         )
 
     def passes(self, seconds: float, bytes_each: int = 0, *, has_message: bool = False) -> bool:
@@ -64,7 +64,7 @@ def test_only_the_round_trip_of_tcp_shows_that_a_slow_member_is_near(
     tcp_s: float, is_near: bool
 ) -> None:
     wire = Wire()
-    wire.pulse = Pulse(wire.round_trip, Route(), lambda _: Traffic(300, round_trip_s=tcp_s))
+    wire.pulse = Pulse(wire.round_trip, NetworkPath(), lambda _: Traffic(300, round_trip_s=tcp_s))
     assert wire.connect(0.3).pulse.is_near == is_near
 
 
@@ -95,7 +95,7 @@ def test_long_messages_that_are_only_sent_do_not_keep_a_dead_connection() -> Non
 def test_a_long_message_on_a_far_route_excuses_its_other_connections_for_a_while(
     round_trip_s: float, silent_s: float
 ) -> None:
-    route = Route()
+    route = NetworkPath()
     busy, other = Wire(route).connect(round_trip_s), Wire(route).connect(round_trip_s)
     while not other.passes(LOOK_S):
         busy.passes(LOOK_S, 1400)

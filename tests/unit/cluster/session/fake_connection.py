@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from tiercluster.cluster.net.link import Link
-from tiercluster.cluster.net.pulse import Pulse, Route
+from tiercluster.cluster.net.pulse import NetworkPath, Pulse
 from tiercluster.cluster.net.window import Window
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
@@ -31,7 +31,7 @@ class FakeConnection:
         self.sent: list[Request] = []
         self.direct = self.forwarder = None
         self.path, self.quick_bytes, self.round_trip = NEAR, float(LARGE_BYTES), RoundTrip()
-        self.pulse = Pulse(self.round_trip, Route())
+        self.pulse = Pulse(self.round_trip, NetworkPath())
         self.window = Window()
         self.unreserved_bytes: float = math.inf
         self._arrived: deque[list[bytes]] = deque()

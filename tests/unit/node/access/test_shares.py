@@ -230,7 +230,7 @@ def test_subscriptions_to_the_map_are_shared_and_revoked(monkeypatch: pytest.Mon
 
 
 def test_prefix_deletes_leave_room_for_those_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clears, "MAX_MARKS", 18)
+    monkeypatch.setattr(clears, "MAX_TOMBSTONES", 18)
     node = Node()
     statuses = [node.send(GUEST, DeletePrefix(key(number), 0)).status for number in range(18)]
     assert statuses.count(Status.OK) == 16

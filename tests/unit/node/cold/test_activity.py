@@ -9,17 +9,17 @@ import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster.node.cold import activity
-from tiercluster.node.cold.activity import ActivityReporter, Work
+from tiercluster.node.cold.activity import Activity, ActivityReporter
 from tiercluster.node.common.cold_messages import ColdActivity
 
 
 def test_commands_that_end_between_two_looks_get_a_sign_of_life(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def work() -> Work:
+    def work() -> Activity:
         if not reporter.reports:
             reporter.wake()  # a command has come and gone
-        return Work(0, 0, frozenset())
+        return Activity(0, 0, frozenset())
 
     monkeypatch.setattr(activity, "REPORT_S", 0.01)
     reports: SimpleQueue[ColdActivity] = SimpleQueue()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import settings
-from tiercluster.node.common.jobs import Job, Schedule, Turn, Work
+from tiercluster.node.common.jobs import Job, Schedule, ScheduledJob, Work
 from tiercluster.node.shard.engine import ShardEngine
 
 
@@ -26,9 +26,9 @@ def test_a_tick_keeps_the_order_and_a_brief_one_runs_only_the_brief_jobs() -> No
     ticks: list[str] = []
     schedule = Schedule(
         (
-            Turn(Busy("first", ticks)),
-            Turn(Busy("paused", ticks), is_paused=lambda now: now < 5),
-            Turn(Busy("brief", ticks), is_brief=True),
+            ScheduledJob(Busy("first", ticks)),
+            ScheduledJob(Busy("paused", ticks), is_paused=lambda now: now < 5),
+            ScheduledJob(Busy("brief", ticks), is_brief=True),
         )
     )
     schedule.tick(0)
@@ -51,7 +51,9 @@ def test_a_tick_keeps_the_order_and_a_brief_one_runs_only_the_brief_jobs() -> No
 def test_the_work_under_way_decides_which_ticks_are_needed(
     under_way: tuple[Work, ...], is_busy: bool, allows_brief_tick: bool
 ) -> None:
-    schedule = Schedule([Turn(Job()), *(Turn(Busy("", []), work) for work in under_way)])
+    schedule = Schedule(
+        [ScheduledJob(Job()), *(ScheduledJob(Busy("", []), work) for work in under_way)]
+    )
     assert (schedule.is_busy, schedule.allows_brief_tick) == (is_busy, allows_brief_tick)
 
 

@@ -11,10 +11,10 @@ from tiercluster.cluster.protocol.messages import Get, Incr, Status
 from tiercluster.node.common.cold_messages import ColdProbe, ColdWrite
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RecoveryAttempted, TierTripped
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import TIERS, Health, Tier
 
 K = FailureKind

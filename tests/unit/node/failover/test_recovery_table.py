@@ -12,8 +12,8 @@ from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.node.failover.recovery_table import (
     RECOVERY,
     SHRINK_LIMIT,
-    Context,
     FailoverAttempt,
+    RecoveryContext,
     Strategy,
     attempt_recovery,
     decide,
@@ -23,8 +23,8 @@ from tiercluster.node.failover.recovery_table import (
 from tiercluster.tiermap import Health, Member, OutcomeCode, Tier, TierMap, TierRecord, TierRef
 
 K, S = FailureKind, Strategy
-CALM = Context()
-TRIPPED = Context(is_tripped=True)
+CALM = RecoveryContext()
+TRIPPED = RecoveryContext(is_tripped=True)
 
 
 @pytest.mark.parametrize(
@@ -36,19 +36,19 @@ TRIPPED = Context(is_tripped=True)
         (K.CORRUPT, CALM, S.TIER_FAILOVER),
         (K.DEAD, CALM, S.TIER_FAILOVER),
         (K.NO_SPACE, CALM, S.REALLOCATE),
-        (K.NO_SPACE, Context(shrinks=SHRINK_LIMIT), S.TIER_FAILOVER),
+        (K.NO_SPACE, RecoveryContext(shrinks=SHRINK_LIMIT), S.TIER_FAILOVER),
         (K.NO_SPACE, TRIPPED, S.TIER_FAILOVER),
         (K.READ_ONLY, CALM, S.DEGRADE),
-        (K.READ_ONLY, Context(reads_work=False), S.TIER_FAILOVER),
-        (K.READ_ONLY, Context(is_read_only=True), S.TIER_FAILOVER),
+        (K.READ_ONLY, RecoveryContext(reads_work=False), S.TIER_FAILOVER),
+        (K.READ_ONLY, RecoveryContext(is_read_only=True), S.TIER_FAILOVER),
         (K.SHED, CALM, S.TIER_FAILOVER),
         (K.TOO_LARGE, CALM, S.TIER_FAILOVER),
-        (K.IO_ERROR, Context(has_other_tier=False), S.EMERGENCY),
-        (K.TIMEOUT, Context(is_tripped=True, has_other_tier=False), S.EMERGENCY),
+        (K.IO_ERROR, RecoveryContext(has_other_tier=False), S.EMERGENCY),
+        (K.TIMEOUT, RecoveryContext(is_tripped=True, has_other_tier=False), S.EMERGENCY),
     ],
 )
 def test_each_kind_of_failure_gets_the_strategy_of_the_table(
-    kind: FailureKind, context: Context, strategy: Strategy
+    kind: FailureKind, context: RecoveryContext, strategy: Strategy
 ) -> None:
     assert decide(kind, context) is strategy
 
@@ -60,13 +60,15 @@ def test_the_table_covers_every_kind_of_failure() -> None:
 
 @given(st.sampled_from(list(FailureKind)), st.integers(0, 5), st.booleans())
 def test_no_tier_shrinks_without_end(kind: FailureKind, shrinks: int, has_other: bool) -> None:
-    late = Context(shrinks=SHRINK_LIMIT + shrinks, is_read_only=True, has_other_tier=has_other)
+    late = RecoveryContext(
+        shrinks=SHRINK_LIMIT + shrinks, is_read_only=True, has_other_tier=has_other
+    )
     assert decide(kind, late) is (S.TIER_FAILOVER if has_other else S.EMERGENCY)
 
 
 @pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTS))
 def test_overload_moves_the_operation_but_never_fails_the_tier_over(kind: FailureKind) -> None:
-    worn_out = Context(is_tripped=True, shrinks=9)
+    worn_out = RecoveryContext(is_tripped=True, shrinks=9)
     assert decide(kind, worn_out) is S.TIER_FAILOVER
     assert not opens_breaker(S.TIER_FAILOVER, kind, worn_out)
 
@@ -75,18 +77,23 @@ def test_overload_moves_the_operation_but_never_fails_the_tier_over(kind: Failur
     ("kind", "context", "strategy", "opens"),
     [
         (K.NO_SPACE, CALM, S.REALLOCATE, False),
-        (K.NO_SPACE, Context(shrinks=SHRINK_LIMIT), S.TIER_FAILOVER, True),
+        (K.NO_SPACE, RecoveryContext(shrinks=SHRINK_LIMIT), S.TIER_FAILOVER, True),
         (K.READ_ONLY, CALM, S.DEGRADE, False),
         (K.IO_ERROR, CALM, S.TIER_FAILOVER, False),
         (K.IO_ERROR, TRIPPED, S.TIER_FAILOVER, True),
         (K.GONE, CALM, S.TIER_FAILOVER, True),
         (K.DEAD, CALM, S.TIER_FAILOVER, True),
-        (K.DEAD, Context(has_other_tier=False), S.EMERGENCY, True),
-        (K.NO_SPACE, Context(shrinks=SHRINK_LIMIT, has_other_tier=False), S.EMERGENCY, False),
+        (K.DEAD, RecoveryContext(has_other_tier=False), S.EMERGENCY, True),
+        (
+            K.NO_SPACE,
+            RecoveryContext(shrinks=SHRINK_LIMIT, has_other_tier=False),
+            S.EMERGENCY,
+            False,
+        ),
     ],
 )
 def test_only_proof_opens_the_breaker_at_once(
-    kind: FailureKind, context: Context, strategy: Strategy, opens: bool
+    kind: FailureKind, context: RecoveryContext, strategy: Strategy, opens: bool
 ) -> None:
     assert decide(kind, context) is strategy
     assert opens_breaker(strategy, kind, context) is opens

@@ -8,9 +8,9 @@ from tests.unit.node.shard_world import World, alone, inject, only
 from tiercluster.node.common.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
+from tiercluster.node.common.tier_index import COLD, HOT
 from tiercluster.node.failover.tier_health import ERRORS_QUIET_S
 from tiercluster.node.store.probes import SYNC_S
-from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 

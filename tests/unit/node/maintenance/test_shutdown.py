@@ -14,11 +14,11 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.maintenance import restart
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.operations import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.store.ledger.world import Node
-from tiercluster.node.shard.core import TICK_S, TIDY_S, WHOLE_TICK_S
+from tiercluster.node.shard.core import FULL_TICK_S, TICK_S, TIDY_S
 
 
 @pytest.mark.parametrize(("has_clients", "whole_ticks"), [(True, 1), (False, 12)])
@@ -23,7 +23,7 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
     if has_clients:
         world.value("key")
     with patch.object(engine.jobs, "tick") as tick:
-        for _ in range(round(WHOLE_TICK_S / TICK_S) + 2):
+        for _ in range(round(FULL_TICK_S / TICK_S) + 2):
             world.pass_by(TICK_S)
     assert tick.call_count == whole_ticks
 
@@ -31,10 +31,10 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
 def test_rows_that_wait_for_their_commit_run_the_other_timers_rarely() -> None:
     node = Node()
     with patch.object(node.core.engine.jobs, "tick") as tick:
-        for number in range(round(3 * WHOLE_TICK_S / TICK_S)):
+        for number in range(round(3 * FULL_TICK_S / TICK_S)):
             node.set(number, b"value")
             node.pass_by(TICK_S)
-    assert tick.call_count <= 3 + 2  # by WHOLE_TICK_S, and by TIDY_S
+    assert tick.call_count <= 3 + 2  # by FULL_TICK_S, and by TIDY_S
     assert node.count("ledger_commits") == 2
 
 

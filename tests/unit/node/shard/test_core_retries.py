@@ -38,9 +38,9 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.node.common.tier_index import DIVERGENT, HOT
 from tiercluster.node.peers.replication.replica_state import NEW_S
 from tiercluster.node.shard.events import PeerReplied, Requested
-from tiercluster.node.store.tiers.entry import DIVERGENT, HOT
 from tiercluster.tiermap import NodeState
 
 

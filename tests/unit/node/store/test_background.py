@@ -23,17 +23,17 @@ SECONDS = 40
 
 
 def shares(requests_per_s: int, steps_s: Sequence[float], work_s: float = 0.01) -> list[float]:
-    """Return the share of work in work and rest, for lanes with steps of these lengths."""
+    """Return the share of work in work and rest, for throttles with steps of these lengths."""
     budget = BackgroundBudget()
-    lanes = {step_s: budget.lane() for step_s in steps_s}
+    throttles = {step_s: budget.throttle() for step_s in steps_s}
     worked = dict.fromkeys(steps_s, 0.0)
     for tick in range(-5 * TICKS_PER_S, SECONDS * TICKS_PER_S):
         now = tick / TICKS_PER_S
         if tick % (TICKS_PER_S // requests_per_s) == 0:
             budget.note_request(now, work_s)
-        for step_s, lane in lanes.items():
-            while tick >= 0 and lane.allows(now):
-                lane.spend(step_s, now)
+        for step_s, throttle in throttles.items():
+            while tick >= 0 and throttle.allows(now):
+                throttle.spend(step_s, now)
                 worked[step_s] += step_s
     return [lane_s / (SECONDS + sum(worked.values())) for lane_s in worked.values()]
 
@@ -52,20 +52,20 @@ def test_a_trickle_of_requests_leaves_most_of_the_time() -> None:
 
 def test_steps_are_small_from_the_first_request_until_the_node_is_idle_again() -> None:
     budget = BackgroundBudget()
-    lane = budget.lane()
+    throttle = budget.throttle()
     budget.note_request(0.0, work_s=1000.0)
-    assert lane.step(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
-    assert lane.spend_for_peer(0.0, 0.0) > 0
+    assert throttle.step(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
+    assert throttle.spend_for_peer(0.0, 0.0) > 0
     idle_at = LOAD_S + QUIET_S
-    assert lane.step(idle_at) == (PORTION, PORTION_BYTES)
-    assert lane.spend_for_peer(1000.0, idle_at) == 0
-    assert lane.allows(idle_at)
+    assert throttle.step(idle_at) == (PORTION, PORTION_BYTES)
+    assert throttle.spend_for_peer(1000.0, idle_at) == 0
+    assert throttle.allows(idle_at)
 
 
 def test_no_rest_is_longer_than_the_limit() -> None:
     budget = BackgroundBudget()
     budget.note_request(0.0, work_s=1.0)
-    assert budget.lane().spend(1000.0, 0.0) == end_of_rest(2**31, 0.0) == MAX_REST_S
+    assert budget.throttle().spend(1000.0, 0.0) == end_of_rest(2**31, 0.0) == MAX_REST_S
 
 
 def share_under(per_s: int, together: int = 1, delay_s: float = 0.0, size_bytes: int = 0) -> float:

@@ -11,6 +11,7 @@ from tiercluster.cli.admin import doctor
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdSpace
 from tiercluster.node.common.messages import ShardTurn
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.control.loss_reports import PAUSE_S, LossReports
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import MiB
@@ -18,7 +19,6 @@ from tiercluster.node.store import losses
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tables import missing
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import Loss, MapState, apply
 
 from .rotting_disks import HOUR_S, early, fill, rot_rows

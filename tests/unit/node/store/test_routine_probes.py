@@ -10,10 +10,10 @@ from tests.unit.node.fake_cold import is_routine
 from tests.unit.node.shard_world import World, inject, noise, only
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.node.store.probes import PAUSE_S
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 EACH_S = RecoverySettings().routine_probe_s

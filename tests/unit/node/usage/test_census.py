@@ -27,9 +27,9 @@ from tiercluster.cluster.protocol.usage import (
 )
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.tier_index import COLD, HOT, WARM
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
 from tiercluster.operations import parts

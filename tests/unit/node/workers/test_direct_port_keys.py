@@ -14,15 +14,15 @@ from dataclasses import replace
 import pytest
 
 from tests.harness.direct_node import ADMIN, APPLICATION, GREETING, KEYS, N1, OTHER, WEB, Node, soon
-from tiercluster.cluster.net.direct import Direct, Offer, offer_in
+from tiercluster.cluster.net.direct import Direct, DirectEndpoint, offer_in
 from tiercluster.cluster.protocol.framing import Ticket, joined
 from tiercluster.cluster.protocol.messages import Role, Welcome
 from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import (
-    MAX_STRANGER_READS,
+    MAX_UNAUTHENTICATED_READS,
     MIN_STEP_S,
     PORT_TURN_S,
-    STRANGER_SHARE,
+    UNAUTHENTICATED_SHARE,
 )
 from tiercluster.node.access.security import KeyPair
 from tiercluster.node.workers import certificate
@@ -46,7 +46,7 @@ def ticket_of(node: Node, key: bytes = WEB) -> Ticket:
 
 
 def gets_in(node: Node, ticket: Ticket) -> bool:
-    return node.greeted(Offer("here", node.number, ticket)).is_ready
+    return node.greeted(DirectEndpoint("here", node.number, ticket)).is_ready
 
 
 def works(node: Node, direct: Direct) -> bool:
@@ -179,7 +179,7 @@ def test_a_new_key_of_the_cluster_ends_the_certificate_the_tokens_and_the_connec
 def test_strangers_give_way_to_a_client_and_never_take_its_place(
     node: Node, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, most: int, connected: int
 ) -> None:
-    monkeypatch.setattr(backpressure, "MAX_STRANGERS", most)
+    monkeypatch.setattr(backpressure, "MAX_UNAUTHENTICATED", most)
     early = node.ready()
     for _ in range(20):
         stranger(stack, node)
@@ -209,13 +209,13 @@ def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(
     soon(lambda: node.turn(after_s=0.0) or direct.frames(waits=False))
     for _ in range(100):
         node.turn(after_s=0.001)
-    assert accepted < len(node.port) <= accepted + 1 + 0.1 * STRANGER_SHARE / MIN_STEP_S
+    assert accepted < len(node.port) <= accepted + 1 + 0.1 * UNAUTHENTICATED_SHARE / MIN_STEP_S
 
 
 def test_a_stranger_that_trickles_its_handshake_is_hung_up_on(node: Node, stack: ExitStack) -> None:
     connection = stranger(stack, node)
     connection.sendall(b"\x16\x03\x01\x10\x00")  # a record of 4 KiB begins
-    for _ in range(MAX_STRANGER_READS + 2):
+    for _ in range(MAX_UNAUTHENTICATED_READS + 2):
         with suppress(ConnectionError):
             connection.sendall(b"\x01")
         node.turn(after_s=0.1)

@@ -16,7 +16,7 @@ import zmq
 
 from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION, soon
-from tiercluster.cluster.net.listener import Places
+from tiercluster.cluster.net.listener import ConnectionTable
 from tiercluster.cluster.net.sockets import Socket, send_frames
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import KeyPair, NodeKeys
@@ -105,7 +105,9 @@ def test_the_next_holder_of_a_routing_id_gets_no_late_answer(
 def test_at_a_full_port_the_application_with_most_connections_gives_way(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch, speaks: bool
 ) -> None:
-    monkeypatch.setattr(client_port, "client_places", lambda: Places(3, surplus=9))
+    monkeypatch.setattr(
+        client_port, "client_connection_table", lambda: ConnectionTable(3, surplus=9)
+    )
     world = World(stack)
     connections = world.port.connections
 

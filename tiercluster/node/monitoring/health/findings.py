@@ -584,7 +584,7 @@ def _of_stopping(view: View, member: Member) -> Iterator[Finding]:
         return
     text = f"stopping {node} may give up the values on its failed disk, even if that is intact"
     advice = "keep it running, and bring the disk back first: that needs no restart"
-    if not view.map.keeps_arrears:
+    if not view.map.keeps_missed_changes:
         why = "the disks with their replicas may be out, too"
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
     elif (member.votes and not status.voting) or _failure_kind(cold) == "no_space":

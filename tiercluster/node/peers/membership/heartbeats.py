@@ -48,7 +48,7 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     TierMap,
-    are_strangers,
+    are_different_clusters,
 )
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
@@ -503,7 +503,7 @@ class Heartbeats:
             clock_ms: The member's clock when it answered.
             now: Monotonic seconds.
         """
-        if are_strangers(pong.founded, self._view.map.founded):
+        if are_different_clusters(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
             # After a forced reconfiguration our id may have another address: nobody would tell us.
@@ -548,17 +548,17 @@ class Heartbeats:
         ours = self._view.map
         mine = ours.history
         theirs = History(other.recovered_in, other.recovery, other.version)
-        is_stranger = are_strangers(other.founded, ours.founded)
+        is_foreign = are_different_clusters(other.founded, ours.founded)
         # A node without a map may be meant for a new cluster: if it has another id, or no flags.
         is_meant = other.expects == self._settings.id and not self._settings.is_sole_voter()
-        is_ours = not is_stranger and (bool(ours.founded) or is_meant)
+        is_ours = not is_foreign and (bool(ours.founded) or is_meant)
         if is_ours and mine.must_resolve_split_brain(theirs):
             self._outbox.append(ToControl(SplitBrainDetected(mine.recovered_in, theirs.version)))
         elif is_ours and mine.gives_way_to(theirs):
             with suppress(ValueError):
                 split(other.address)
                 self._outbox.append(ToControl(SplitBrainLost(other.address, theirs.recovered_in)))
-        elif is_stranger or (other.voters_since, other.version) > (ours.voters_since, ours.version):
+        elif is_foreign or (other.voters_since, other.version) > (ours.voters_since, ours.version):
             self._outbox.append(ToControl(ClusterHeard(other, member)))
 
 

@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import GONE, HOT, REMOTE
 from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
 from tiercluster.node.store.entries.entry_store import (
     LATER,
@@ -41,8 +42,7 @@ from tiercluster.node.store.entries.entry_store import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import WORD_BITS
-from tiercluster.node.store.tiers.entry import GONE, HOT, REMOTE
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.values.serialization import PERSISTENT
 
 from .check import Check, Checks, Same
@@ -116,7 +116,7 @@ class Backfill(Job):
 
     def __post_init__(self) -> None:
         self._completeness = self._store.completeness
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         # The last time at which all tiers that contain entries were in service.
@@ -206,7 +206,7 @@ class Backfill(Job):
 
     def _pay(self, job: _BackfillJob, now: float) -> None:
         """Charge the job's last step to the background time budget, and delay the next step."""
-        job.due = max(job.due, self._lane.spend(job.unpaid_s, now))
+        job.due = max(job.due, self._throttle.spend(job.unpaid_s, now))
         job.unpaid_s = 0.0
 
     def tick(self, now: float) -> None:
@@ -264,7 +264,11 @@ class Backfill(Job):
             if outcome is not LATER or is_stuck:
                 del job.wanted[key]
             is_ours = self._store.owned[slot]
-            if is_ours and isinstance(outcome, Found) and (job.node or outcome.place == REMOTE):
+            if (
+                is_ours
+                and isinstance(outcome, Found)
+                and (job.node or outcome.tier_index == REMOTE)
+            ):
                 self._copy(job, key, slot, outcome, unsettled, now)
         self._pay(job, now)
         self._tiering.make_room(now)
@@ -296,10 +300,12 @@ class Backfill(Job):
         which versions the replica has, compare those with our disk, and then list the remaining
         keys.
         """
-        if not any(slot >= job.position >> WORD_BITS for slot in job.loss_numbers):
+        if not any(slot >= job.position >> KEY_HASH_BITS for slot in job.loss_numbers):
             job.position = 0
             job.check = None
-        job.page = sorted(slot for slot in job.loss_numbers if slot >= job.position >> WORD_BITS)
+        job.page = sorted(
+            slot for slot in job.loss_numbers if slot >= job.position >> KEY_HASH_BITS
+        )
         check = job.check
         step = self._step(job, now)
         if not job.node:
@@ -354,7 +360,7 @@ class Backfill(Job):
             return
         keys, job.position = page
         job.unpaid_s += PAGE_S + work_of(checks=len(keys))
-        job.page = [slot for slot in job.page if slot << WORD_BITS < job.position]
+        job.page = [slot for slot in job.page if slot << KEY_HASH_BITS < job.position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.seen = {
             address: record for address, record in seen.items() if isinstance(record, Record)
@@ -380,8 +386,8 @@ class Backfill(Job):
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
         """Whether this node has no readable entry of the key."""
-        place = self._store.place_of(key, slot, now)
-        return place == GONE or not self._store.tier_health.tiers[place].is_readable
+        tier_index = self._store.tier_of(key, slot, now)
+        return tier_index == GONE or not self._store.tier_health.tiers[tier_index].is_readable
 
     def _deliver(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
         """Copy the entries that the lookup has found, except those that the replica already has.
@@ -409,7 +415,7 @@ class Backfill(Job):
             elif outcome is not None and check and check.has(slot, outcome.version):
                 same.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += work_of(len(outcome.value))
-            elif outcome is not None and (job.node or outcome.place == REMOTE):
+            elif outcome is not None and (job.node or outcome.tier_index == REMOTE):
                 self._copy(job, key, slot, outcome, unsettled, now)
         if check:
             self._checks.vouch(check, same)
@@ -425,7 +431,7 @@ class Backfill(Job):
     def _note_progress(self, job: _BackfillJob) -> None:
         """Report the progress within each slot, because finishing a slot may take minutes."""
         for slot in job.page:
-            unlisted = max(((slot + 1) << WORD_BITS) - job.position, 0)
+            unlisted = max(((slot + 1) << KEY_HASH_BITS) - job.position, 0)
             self._background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
 
     def _copy(
@@ -444,7 +450,7 @@ class Backfill(Job):
         job.unpaid_s += work_of(len(found.value), entries=1)
         if job.node:
             # The replica knows the worth of a row, but not that of an entry in its log.
-            is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
+            is_popular = found.tier_index == HOT and self._store.directory.was_read(key, slot)
             is_optional = bool(found.flags & PERSISTENT) or not is_popular
             # A write that another holder or a ledger may lack must enter the uncommitted suffix.
             is_optional &= key not in unsettled and key not in self._store.ledger_index.dirty
@@ -454,7 +460,7 @@ class Backfill(Job):
 
     def _end_page(self, job: _BackfillJob) -> None:
         """Finish a page of keys: tell the receiver which slots are now completely copied."""
-        done = tuple(slot for slot in job.page if (slot + 1) << WORD_BITS <= job.position)
+        done = tuple(slot for slot in job.page if (slot + 1) << KEY_HASH_BITS <= job.position)
         job.page = job.page[len(done) :]
         if job.check and job.position >= job.check.end:
             job.check = None

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from tiercluster.cluster.protocol.messages import OK, Kind, Offer, ReplicaVersions, Reply
+from tiercluster.cluster.protocol.messages import OK, Kind, ReplicaVersions, Reply, VersionsPage
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
@@ -28,7 +28,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
-from tiercluster.node.store.tables.key_hashes import WORD_BITS
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 
 from .sender import ReplicationSender
 from .stream import Keep
@@ -100,7 +100,7 @@ class Checks:
 
         def finish(reply: Reply | None, now: float) -> None:
             offer = reply.fields if reply else None
-            if not isinstance(offer, Offer):
+            if not isinstance(offer, VersionsPage):
                 then(None, now)
                 return
             # An unconfirmed change is sent even if this replica has it, so that it enters the
@@ -109,10 +109,10 @@ class Checks:
             versions = iter(offer.versions)
             runs = zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
-            end = END if offer.slot < 0 else offer.slot << WORD_BITS | offer.word
+            end = END if offer.slot < 0 else offer.slot << KEY_HASH_BITS | offer.key_hash
             then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
 
-        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << WORD_BITS))
+        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << KEY_HASH_BITS))
         if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
             then(None, now)
 
@@ -126,12 +126,16 @@ class Checks:
 
         def known(end: int, now: float) -> None:
             same: list[Same] = []
-            for slot, words in spans(slots, check.position, end):
+            for slot, key_hashes in spans(slots, check.position, end):
                 # Only its key could tell whether a prefix delete has ended an entry.
-                marks = (mark for mark in self._store.clears if mark.slots[slot])
-                marked = {self._store.hashes.words_of(mark.prefix) for mark in marks}
-                for word, address, expires, version in self._versions.entries(slot, words):
-                    is_visible = expires > now and not any(word in span for span in marked)
+                tombstones = (
+                    tombstone for tombstone in self._store.clears if tombstone.slots[slot]
+                )
+                marked = {
+                    self._store.hashes.hash_range_of(tombstone.prefix) for tombstone in tombstones
+                }
+                for key_hash, address, expires, version in self._versions.entries(slot, key_hashes):
+                    is_visible = expires > now and not any(key_hash in span for span in marked)
                     if is_visible and check.has(slot, version):
                         same.append((slot, version, expires))
                         check.kept.add(address)
@@ -146,7 +150,9 @@ class Checks:
         for slot, version, expires in same:
             by_slot[slot][version] = expires
         pages = spans(by_slot, check.first, check.end)
-        self._sender.keep(check.node, [Keep(slot, words, by_slot[slot]) for slot, words in pages])
+        self._sender.keep(
+            check.node, [Keep(slot, key_hashes, by_slot[slot]) for slot, key_hashes in pages]
+        )
 
     # --- the replica ------------------------------------------------------------------------------
 
@@ -176,18 +182,24 @@ class Checks:
         # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
         # that was merely kept would be removed at the end of the backfill.
         slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
-        first = asked.slot << WORD_BITS | asked.word
+        first = asked.slot << KEY_HASH_BITS | asked.key_hash
 
         def known(end: int, now: float) -> None:
             by_slot = {
                 slot: slot_versions
-                for slot, words in spans(slots, first, end)
-                if (slot_versions := [entry[-1] for entry in self._versions.entries(slot, words)])
+                for slot, key_hashes in spans(slots, first, end)
+                if (
+                    slot_versions := [
+                        entry[-1] for entry in self._versions.entries(slot, key_hashes)
+                    ]
+                )
             }
             counts = tuple(map(len, by_slot.values()))
             versions = tuple(chain(*by_slot.values()))
-            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            self._outbox.answer(origin, (OK, Offer(tuple(by_slot), counts, versions, *after), b""))
+            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
+            self._outbox.answer(
+                origin, (OK, VersionsPage(tuple(by_slot), counts, versions, *after), b"")
+            )
 
         self._versions.read(slots, first, END, known, now)
         return None

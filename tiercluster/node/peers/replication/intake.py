@@ -20,11 +20,11 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.messages import Evicts, OfferRows, RowState
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
-from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.operations.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT
 
@@ -93,7 +93,7 @@ class Intake:
         if (
             replaced
             or self._admits(record, slot, hits, evicts)
-            or store.place_of(key, slot, now) != GONE
+            or store.tier_of(key, slot, now) != GONE
         ):
             if record.flags & PERSISTENT and not replaced and self._rule.is_repair(evicts):
                 store.missing.note_copy(bytes_in(worth_of(record)), now)
@@ -107,7 +107,7 @@ class Intake:
             self._postponed.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
         elif is_wanted_back or store.owned[slot] or self._view.map.old_ring:
-            store.completeness.thin((slot,))
+            store.completeness.note_partly_stored((slot,))
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of an existing entry, and preserve the entry's known hit count.
@@ -165,7 +165,7 @@ class Intake:
         store = self._store
         if bytes_in(worth) > self._budget.largest:
             return RowState.HELD if store.ledger_index.worth(key, slot) else RowState.TOO_LARGE
-        is_here = store.place_of(key, slot, now) != GONE
+        is_here = store.tier_of(key, slot, now) != GONE
         return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
 
     def _is_beyond_quota(self, key: bytes, worth: int) -> bool:
@@ -209,7 +209,7 @@ class Intake:
         # A member that returns restores its rows only in slots that are known to lack some.
         is_left = offer.returns and state in NO_ROOM
         if is_left or (state == RowState.FULL and self._store.owned[slot]):
-            self._store.completeness.thin((slot,))
+            self._store.completeness.note_partly_stored((slot,))
         return state
 
     def _state_of(

@@ -26,7 +26,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.ledger.suspended import Baseline, Changes
+from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.tiermap import TierMap, has_working_disk
 
 from .replica_state import ReplicaState
@@ -57,25 +57,25 @@ class Peering(Job):
         self._began = [0] * SLOTS
         self._held_in = 0  # the version of the last map in which this node held slots
         # By slot, the changes that were unsettled when this node or its predecessor stopped.
-        self._inherited: Mapping[int, Changes] = {}
+        self._inherited: Mapping[int, ChangedKeys] = {}
         # The change logs that the previous process saved, kept until the next tier map is applied.
         self._saved_logs: dict[int, SlotHistory] = {}
         # By slot, the changes that other nodes may not know of until they have received the slot's
         # log.
-        self._unshared: dict[int, Changes] = {}
+        self._unshared: dict[int, ChangedKeys] = {}
         # The store's loss counter when the logs were last updated with its losses.
         self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
         self._close_at = inf
 
-    def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, Changes]:
+    def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, ChangedKeys]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
 
         Args:
             only_rows: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
-        found = defaultdict[int, Changes](Changes)
+        found = defaultdict[int, ChangedKeys](ChangedKeys)
         keys, clears = self._sender.unsettled()
         for key, slot in zip(keys, slots_of(keys), strict=True):
             if not only_rows or store.ledger_index.find(key, slot):
@@ -94,7 +94,7 @@ class Peering(Job):
         return found
 
     def inherit(
-        self, version: int, unsettled: Mapping[int, Changes], logs: Iterable[SlotHistory]
+        self, version: int, unsettled: Mapping[int, ChangedKeys], logs: Iterable[SlotHistory]
     ) -> None:
         """Take over the change logs from an earlier process's disk, for the next `use_map`.
 
@@ -107,7 +107,7 @@ class Peering(Job):
         self._held_in = version
         self._inherited = unsettled
 
-    def seal(self) -> Mapping[int, Changes]:
+    def seal(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
 
         Later calls of `unsettled` need the snapshot, because the replication streams from which it

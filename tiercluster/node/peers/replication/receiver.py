@@ -24,12 +24,16 @@ from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     IDEMPOTENCY_KEY_BYTES,
     OK,
+    OP_COPY,
+    OP_DROP,
+    OP_PUT,
+    OP_RESENT,
+    OP_TOUCH,
     QUERY_SEQ,
     Confirmed,
     Counter,
     Flags,
     Kind,
-    OpKind,
     Pressure,
     Refusal,
     Replicate,
@@ -77,8 +81,7 @@ RESTART_S = 90.0  # how long a member is expected back after a clean stop
 BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
-_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
-_CHANGES = _PUT, _DROP, _TOUCH, _RESENT
+_CHANGES = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -123,7 +126,7 @@ class ReplicationReceiver(Job):
 
     def __post_init__(self) -> None:
         self._node = self._view.node
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
         # When to discard the possibly stale entries that no owner has validated.
         self._checks_due = math.inf
         self._min_epochs = list(self._replica_state.min_epochs)  # as of the last `use_min_epochs`
@@ -251,7 +254,7 @@ class ReplicationReceiver(Job):
             self._refused += 1
         pressure = self._tiering.pressure
         is_query = message.seq == QUERY_SEQ
-        rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
+        rest_ms = self._count_copies(message, now) if OP_COPY in message.kinds and not why else 0
         lag = None
         source = self._sources[message.node] if applied else None
         if source is not None and source.lag.due:
@@ -293,8 +296,8 @@ class ReplicationReceiver(Job):
         """
         self._checks_due = now + UNCHECKED_S
         ops = zip(message.kinds, message.sizes, strict=True)
-        sizes = [size for kind, size in ops if kind == _COPY]
-        return self._lane.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
+        sizes = [size for kind, size in ops if kind == OP_COPY]
+        return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Return whether this node may answer an owner's question about these slots.
@@ -443,21 +446,21 @@ class ReplicationReceiver(Job):
             are_changes = [kind in _CHANGES for kind in kinds]
             changed = [*compress(message.keys, are_changes)], [*compress(slots, are_changes)]
             self._store.change_log.note_keys(*changed)
-        if _COPY in kinds and self._intake.takes_all(message.flags):
-            kinds = kinds.replace(bytes((_COPY,)), bytes((_PUT,)))
+        if OP_COPY in kinds and self._intake.takes_all(message.flags):
+            kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
         if any(kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
             for kind, slot, key, version, flags, expires, value in zip(
                 kinds, *columns, strict=True
             ):
-                if kind == _PUT:
+                if kind == OP_PUT:
                     tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
-                elif kind == _COPY:
+                elif kind == OP_COPY:
                     self._intake.take(Record(key, version, flags, value), slot, expires, now)
-                elif kind == _RESENT:
+                elif kind == OP_RESENT:
                     self._intake.place(Record(key, version, flags, value), slot, expires, now)
-                elif kind == _DROP:
+                elif kind == OP_DROP:
                     self._store.forget(key, slot)
-                elif kind == _TOUCH:
+                elif kind == OP_TOUCH:
                     self._store.retime(key, slot, expires)
         marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if BY_KEY in marks:
@@ -487,7 +490,7 @@ class ReplicationReceiver(Job):
         """Rebuild the owner's answer to a replicated write, and save it in case of a retry."""
         client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
         fields: Result
-        if kind == _DROP:
+        if kind == OP_DROP:
             fields = Flags((bool(flags),))
         elif is_incr:
             total = integer_of(value)

@@ -205,7 +205,7 @@ class Reconciler(Job):
         if self._recent.is_due(now):
             self.share_reads(now)
         if not self._view.map.is_replicating:  # no other node has what this one lacks
-            self._store.completeness.forget_thinned()
+            self._store.completeness.forget_partly_stored()
         self._intake.tick(now)
         if self._ledger_index.too_large:
             self._say_too_large()
@@ -322,10 +322,10 @@ class Reconciler(Job):
         is_joining = is_new(self._view, self._view.node)
         for key, slot in keys:
             if is_joining or slot in self._rule.extra:
-                self._store.completeness.thin((slot,))
+                self._store.completeness.note_partly_stored((slot,))
                 wanted_back.append((key, slot))
             elif slot in self._rule.filled_first(self._view.node):
-                self._store.completeness.thin((slot,))
+                self._store.completeness.note_partly_stored((slot,))
                 alone.append((key, slot))
             elif owned[slot] and not budget.is_short:
                 self._sender.evict(slot, key)
@@ -343,14 +343,16 @@ class Reconciler(Job):
         eviction would be too late: a read can find a value gone before its eviction is reported.
         """
         store = self._store
-        slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
+        slots = self._rule.filled_first(self._view.node).difference(
+            store.completeness.partly_stored
+        )
         if slots and (self._intake.declined or store.left["evicted"]):
-            store.completeness.thin(slots.intersection(store.kept))
+            store.completeness.note_partly_stored(slots.intersection(store.kept))
 
     def _say_too_large(self) -> None:
         keys = [*self._ledger_index.take_too_large().items()]
         # The log may take such an entry, but evicts it without telling the other holders.
-        self._store.completeness.thin(slot for _, slot in keys)
+        self._store.completeness.note_partly_stored(slot for _, slot in keys)
         for node, held in self._by_other_holder(keys).items():
             self._say_evicted(node, held, NOT_TO_FOLLOW)
 
@@ -442,7 +444,7 @@ class _Offers:
 
     def __post_init__(self) -> None:
         self._ledger_index = self._store.ledger_index
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
         # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
         self._undecided: dict[int, float] = {}
         # The absent members that were expected back soon, when the last pass began.
@@ -576,7 +578,7 @@ class _Offers:
         ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
         left = Counter[int]()
         for batch in self._batches(ids):
-            yield from self._pass.until(lambda: self._lane.allows(self._now))
+            yield from self._pass.until(lambda: self._throttle.allows(self._now))
             left.update((yield from self._place((yield from self._keys_of(batch)))))
             if left:
                 self.copies = _Copies.LACKING
@@ -603,7 +605,7 @@ class _Offers:
         for id in ids:
             batch.append(id)
             size_bytes += bytes_in(self._ledger_index.worths.get(id))
-            most = min(OFFERED_STEPS * self._lane.step(self._now).entries, MAX_OFFERED_ROWS)
+            most = min(OFFERED_STEPS * self._throttle.step(self._now).entries, MAX_OFFERED_ROWS)
             if len(batch) >= most or size_bytes >= OFFERED_BYTES:
                 yield batch
                 batch = []
@@ -708,7 +710,7 @@ class _Offers:
                 until = self._now + PATIENCE_S
             rows = wanted
             again_at = self._now + self._poll_s(rows)
-            while rows and self._now < max(again_at, self._lane.due):
+            while rows and self._now < max(again_at, self._throttle.due):
                 yield [self._pass.next_tick]
         return left
 
@@ -718,7 +720,7 @@ class _Offers:
         The wait is about half of the time that the transfer is expected to take.
         """
         size_bytes = sum([bytes_in(self._ledger_index.worths.get(id)) for id in rows.values()])
-        takes_s = self._lane.rest_s(work_of(size_bytes, len(rows)), self._now)
+        takes_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
         return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
 
     def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
@@ -740,7 +742,7 @@ class _Offers:
             offered = tuple([worths.get(rows[key]) for key in keys])
             offer = OfferRows(tuple(keys), offered, is_last, self._returns)
             calls.append(ask(self._peers, node, Kind.OFFER_ROWS, offer))
-            self._lane.spend(work_of(checks=len(keys)), self._now)
+            self._throttle.spend(work_of(checks=len(keys)), self._now)
         replies = yield calls
         # The answers may evict rows, so `tick` must first see that the ledger is still usable.
         yield [self._pass.next_tick]

@@ -36,6 +36,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tier_index import DIVERGENT, REMOTE
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.completeness import Completeness
@@ -44,8 +45,8 @@ from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outco
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
-from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, REMOTE
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, KeyHashes
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import any_selects
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
@@ -126,11 +127,13 @@ class ReplicaReads:
             for key, outcome in zip(asked, found, strict=True):
                 if outcome is None or key not in entries:
                     continue
-                if isinstance(outcome, Found) and outcome.place == DIVERGENT:
+                if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
                     self._adopt(key, outcome, now)
                 elif not isinstance(entries[key], Found):
                     entries[key] = (
-                        outcome._replace(place=REMOTE) if isinstance(outcome, Found) else outcome
+                        outcome._replace(tier_index=REMOTE)
+                        if isinstance(outcome, Found)
+                        else outcome
                     )
             waiting -= 1
             if not waiting:
@@ -219,7 +222,7 @@ class ReplicaReads:
             then(None if is_in_doubt else page, now)
 
         for node, held in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << WORD_BITS), most)
+            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << KEY_HASH_BITS), most)
             if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
@@ -238,15 +241,15 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
-    columns = values.sizes, values.flags, values.versions, values.ttls, values.places
+    columns = values.sizes, values.flags, values.versions, values.ttls, values.found_in
     sizes = [max(size, 0) for size in values.sizes]
     if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
         return []
     return [
-        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, place)
+        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, tier_index)
         if size >= 0
         else (None if size == MISS else LATER)
-        for size, flags, version, ttl, place, value in zip(
+        for size, flags, version, ttl, tier_index, value in zip(
             *columns, values_of(reply.body, sizes), strict=True
         )
     ]
@@ -271,7 +274,9 @@ def _joined(
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
-    end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
+    end = min(
+        END if page.slot < 0 else page.slot << KEY_HASH_BITS | page.key_hash for page in given
+    )
     keys = [key for page in given for key in page.keys]
     keys += [key for key in late if first <= hashes.position_of(key) < end]
     return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
@@ -296,7 +301,7 @@ class ReplicaAnswers:
     gives_up: Callable[[float], bool]
 
     def __post_init__(self) -> None:
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
 
     def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
         """As a replica, answer the owner's request for entries that it lacks.
@@ -319,12 +324,12 @@ class ReplicaAnswers:
             gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
             for index, outcome in enumerate(outcomes):
                 if isinstance(outcome, Found) and divergent_writes[index]:
-                    gathering.fill(index, outcome._replace(place=DIVERGENT))
+                    gathering.fill(index, outcome._replace(tier_index=DIVERGENT))
                 elif isinstance(outcome, Found):
                     value = head_of(outcome.value, outcome.flags) if asked.heads else outcome.value
                     gathering.fill(index, outcome._replace(value=value))
             if asked.step_bytes:
-                self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
+                self._throttle.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
         if not self.may_answer(slots, version):
@@ -334,7 +339,7 @@ class ReplicaAnswers:
         heads = asked.heads and not any(divergent_writes)
         max_bytes = PORTION_BYTES
         if asked.step_bytes:
-            max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
+            max_bytes = min(asked.step_bytes, self._throttle.step(now).size_bytes)
         shows_out = asked.must_be_sure or (asked.is_backfill and not self.gives_up(now))
         query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
         return self._lookup.run(query, now)
@@ -355,14 +360,14 @@ class ReplicaAnswers:
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
-            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
+            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
             lacking = tuple(filter(self._completeness.lacks_for_good, slots))
             whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
             self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
         if not self.may_answer(slots, version):
             return _NO_REPLICA
-        first = asked.slot << WORD_BITS | asked.word
+        first = asked.slot << KEY_HASH_BITS | asked.key_hash
         most = min(asked.most or PAGE, PAGE)
         gives_up = bool(asked.prefix) or self.gives_up(now)  # a backfill has no prefix
         listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)

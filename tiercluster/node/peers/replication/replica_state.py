@@ -37,9 +37,9 @@ from tiercluster.cluster.protocol.routing import (
     ring_of,
 )
 from tiercluster.node.common.invariants import InvariantError, require
+from tiercluster.node.common.tier_index import DIVERGENT
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import NOBODYS
-from tiercluster.node.store.tiers.entry import DIVERGENT
 from tiercluster.tiermap import TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
@@ -225,10 +225,10 @@ class ReplicaState:
             lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
         self._compare(before, has_gap, old)
         self.count_lost(lost)
-        self._write_off_thinned(before)
+        self._write_off_partly_stored(before)
         return True
 
-    def _write_off_thinned(self, before: Choices) -> None:
+    def _write_off_partly_stored(self, before: Choices) -> None:
         """Record data loss where a departed node had values that did not fit on this node's disk.
 
         ``before`` lists the nodes that stored each slot under the previous tier map.
@@ -236,7 +236,7 @@ class ReplicaState:
         gone = {m.id for m in self._map.members if not m.serves and m.may_keep_last_copies}
         self._completeness.note_unaccounted(
             slot
-            for slot in self._completeness.thinned
+            for slot in self._completeness.partly_stored
             if gone.intersection(before[slot]).difference(self.table[slot])
         )
 

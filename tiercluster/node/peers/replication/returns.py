@@ -80,7 +80,7 @@ class Returns(Job):
         kept = gone if self._view.me in self._view.map.serving else set()
         for index, lost in (store.packed.index, gone), (store.ledger_index.index, gone - kept):
             leaves = (leaf for slot in lost for leaf in index.leaves.get(slot, ()))
-            store.left["unreadable"] += sum(len(leaf.words) for leaf in leaves)
+            store.left["unreadable"] += sum(len(leaf.key_hashes) for leaf in leaves)
         return kept
 
     def tick(self, now: float) -> None:

@@ -25,10 +25,14 @@ from math import inf
 
 from tiercluster.cluster.protocol.messages import (
     EVICTION,
+    OP_COPY,
+    OP_DROP,
+    OP_PUT,
+    OP_RESENT,
+    OP_TOUCH,
     Confirmed,
     Kind,
     LedgerLag,
-    OpKind,
     Pressure,
     SlotHistory,
 )
@@ -57,7 +61,6 @@ MAX_UNREPLICATED_BYTES = 64 * 2**20
 # The same for the messages that await one replica's ledger. Without a quorum, nobody can void it.
 MAX_BARRIERS = 4096
 
-_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
 # An owner's requests to this node as its replica. Our own streams do not concern their answers.
 _OF_OWNERS = frozenset((Kind.REPLICATE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
@@ -209,7 +212,7 @@ class ReplicationSender(Job):
         for clear in clears:
             self.clear(*clear)
         for op in ops:
-            self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
+            self._queue(op._replace(kind=OP_RESENT) if op.kind == OP_PUT else op)
 
     def unreplicated(self) -> list[Change]:
         """Return the changes that may not have reached every copy, to be saved at a clean stop."""
@@ -330,7 +333,7 @@ class ReplicationSender(Job):
         replicas' listings with the result.
         """
         ops = (op for message in self._unconfirmed() for op in message.ops)
-        return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
+        return {op.key: op.kind != OP_DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
         """Return the selectors of the prefix deletes that some replica has not confirmed.
@@ -346,7 +349,7 @@ class ReplicationSender(Job):
         until the backfill ends.
         """
         ops = (op for message in self._unconfirmed() for op in message.ops)
-        return {op.version for op in ops if op.kind != _COPY}
+        return {op.version for op in ops if op.kind != OP_COPY}
 
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]
@@ -362,7 +365,7 @@ class ReplicationSender(Job):
         """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
         changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
         changes += [(tuple(message.ops), message.clear) for message in self._unconfirmed()]
-        keys = [op.key for ops, _ in changes for op in ops if op.kind != _COPY]
+        keys = [op.key for ops, _ in changes for op in ops if op.kind != OP_COPY]
         clears = [clear for _, clear in changes if clear]
         keys += [key for barrier in self._barriers.raised for key in barrier.keys]
         clears += [barrier.clear for barrier in self._barriers.raised if barrier.clear]
@@ -455,7 +458,7 @@ class ReplicationSender(Job):
             expires: Its expiry in monotonic seconds, or NEVER.
             value: Its value.
         """
-        self._queue(_op((_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY)))
+        self._queue(_op((OP_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY)))
 
     def adopt(self, slot: int, key: bytes, found: Found) -> None:
         """Replicate a previous owner's write, found on a replica, as if this node had made it.
@@ -473,11 +476,11 @@ class ReplicationSender(Job):
         """
         if len(batch.keys) == 1:  # there is nothing to group
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
+            self._queue(_op((OP_PUT, slot, key, version, flags, expires, value, idempotency_key)))
             return
         replicas = self.owned.replicas
         by_replicas = defaultdict[tuple[str, ...], list[Op]](list)
-        for op in map(_op, zip(repeat(_PUT), *batch, repeat(idempotency_key))):
+        for op in map(_op, zip(repeat(OP_PUT), *batch, repeat(idempotency_key))):
             by_replicas[replicas.get(op.slot, ())].append(op)
         for nodes, ops in by_replicas.items():
             if len(nodes) > 1:
@@ -502,15 +505,15 @@ class ReplicationSender(Job):
                 after a failover.
             idempotency_key: Identifies the client's request, if there is one.
         """
-        self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
+        self._queue(_op((OP_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
 
     def evict(self, slot: int, key: bytes) -> None:
         """Have the replicas follow an eviction. No answer waits for their ledgers to do so."""
-        self._queue(_op((_DROP, slot, key, 0, EVICTION, NEVER, b"", NO_IDEMPOTENCY_KEY)))
+        self._queue(_op((OP_DROP, slot, key, 0, EVICTION, NEVER, b"", NO_IDEMPOTENCY_KEY)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
-        self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
+        self._queue(_op((OP_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for ``nodes``, by default all replicas of the change's slot.
@@ -550,7 +553,7 @@ class ReplicationSender(Job):
         treats the entry as a write.
         """
         if self.owned.is_kept_by(node, slot):
-            kind = _COPY if is_optional else _PUT
+            kind = OP_COPY if is_optional else OP_PUT
             self._queue(
                 Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )

@@ -80,12 +80,12 @@ class Keep(NamedTuple):
 
     Attributes:
         slot: The slot of the entries.
-        words: The range of key hashes, in the slot's index, in which the entries lie.
+        key_hashes: The range of key hashes, in the slot's index, in which the entries lie.
         expiries: By the version of each entry, its expiry in monotonic seconds.
     """
 
     slot: int
-    words: range
+    key_hashes: range
     expiries: dict[int, float]
 
 
@@ -457,7 +457,9 @@ def _kept(
     """
     versions = tuple([version for keep in keeps for version in keep.expiries])
     expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
-    spans = [(slot, words[0], words[-1], len(entries)) for slot, words, entries in keeps]
+    spans = [
+        (slot, key_hashes[0], key_hashes[-1], len(entries)) for slot, key_hashes, entries in keeps
+    ]
     return versions, _ttls(expiries, now), tuple(chain(*spans))
 
 

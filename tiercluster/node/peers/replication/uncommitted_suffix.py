@@ -26,12 +26,16 @@ from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
 
-from tiercluster.cluster.protocol.messages import OpKind
+from tiercluster.cluster.protocol.messages import (
+    OP_COPY,
+    OP_DROP,
+    OP_PUT,
+    OP_RESENT,
+    OP_TOUCH,
+)
 from tiercluster.operations.selectors import selects
 
 from .stream import Clear, Op
-
-_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
@@ -88,7 +92,7 @@ class UncommittedSuffix:
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
         for op in ops:
-            if op.kind != _COPY or op.key in self._ops:
+            if op.kind != OP_COPY or op.key in self._ops:
                 self._ops[op.key] = self._after(op), changeset
                 changeset.keys.append(op.key)
         if clear:
@@ -97,7 +101,7 @@ class UncommittedSuffix:
             version = clear[2]
             for key, (op, op_changeset) in self._ops.items():
                 if selects(selector, op.key) and op.slot in slots and op.version <= version:
-                    self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), op_changeset
+                    self._ops[key] = op._replace(kind=OP_DROP, flags=0, value=b""), op_changeset
 
     def _after(self, op: Op) -> Op:
         """Return the change to remember for a key, given its remembered change and a new one.
@@ -105,10 +109,10 @@ class UncommittedSuffix:
         A change of expiry (a touch) is merged into the remembered value instead of replacing it.
         Copied and resent values become plain puts.
         """
-        if op.kind == _TOUCH and op.key in self._ops:
+        if op.kind == OP_TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
-        if op.kind in (_COPY, _RESENT):
-            return op._replace(kind=_PUT)
+        if op.kind in (OP_COPY, OP_RESENT):
+            return op._replace(kind=OP_PUT)
         return op
 
     def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:

@@ -14,8 +14,8 @@ from functools import partial
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, read_bytes, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
-from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.serialization import head_of
 
 from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
@@ -112,13 +112,13 @@ class BlockReads(Job):
         reading.waiting += 1  # until the whole portion is requested
         for below in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
-            place, serial, size_bytes = store.locate(below.address)
+            tier_index, serial, size_bytes = store.locate(below.address)
             size_bytes = read_bytes(size_bytes, reading.heads)
             total += size_bytes
-            if place == GONE or store.is_out(place):
-                reading.fetched[below.address] = None if place == GONE else OUT
+            if tier_index == GONE or store.is_out(tier_index):
+                reading.fetched[below.address] = None if tier_index == GONE else OUT
             elif not serial:
-                self._keep(reading, below, store.unpack(*below, place, now, reading.heads))
+                self._keep(reading, below, store.unpack(*below, tier_index, now, reading.heads))
             elif below.address in on_disk:
                 reading.waiting += 1
                 on_disk[below.address].append((reading, below))

@@ -70,7 +70,7 @@ class BlockWriter(Job):
         is_open = self._store.is_disk_writable
         self._budget.borrow()
         is_busy = self.blocks_under_way or now < self._pause_until
-        if is_busy or not is_open or self._log.waits_for_hand:
+        if is_busy or not is_open or self._log.waits_for_clock_hand:
             return
         chosen: _Chosen = []
         size = 0
@@ -81,7 +81,7 @@ class BlockWriter(Job):
             if size >= most:
                 break
         self._budget.note_write(size)
-        if chosen and not self._log.waits_for_hand:
+        if chosen and not self._log.waits_for_clock_hand:
             self.blocks_under_way = len(chosen)
             first = self._log.reserve(len(chosen))
             blocks = tuple(enumerate([data for _, data, _ in chosen], first))
@@ -98,7 +98,7 @@ class BlockWriter(Job):
         A write to the log would do that too, but none may come. Only the oldest segment file is
         deleted, and only after the entries that are to stay have been rewritten.
         """
-        if not self._is_too_large or self._log.waits_for_hand or self._is_trimming:
+        if not self._is_too_large or self._log.waits_for_clock_hand or self._is_trimming:
             return
         if self._store.is_disk_writable and now >= self._pause_until:
             self._trim(max(self._budget.log_bytes - 1, 0), now)

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
-from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, Changes
+from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, ChangedKeys
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 
 MAX_CHANGES = 2048  # keys in one slot's log, of 8 bytes each; then its oldest interval is forgotten
@@ -40,7 +40,7 @@ class SlotLog:
 
     since: int
     began: int
-    intervals: dict[int, Changes] = field(default_factory=dict)
+    intervals: dict[int, ChangedKeys] = field(default_factory=dict)
     departures: tuple[Departure, ...] = ()
     lacks: bool = False
     is_partial: bool = False
@@ -50,13 +50,13 @@ class SlotLog:
         return self.since < self.began
 
     @property
-    def current(self) -> Changes:
+    def current(self) -> ChangedKeys:
         if self.began not in self.intervals:
-            self.intervals[self.began] = Changes()
+            self.intervals[self.began] = ChangedKeys()
         return self.intervals[self.began]
 
     def begin_interval(
-        self, version: int, left: Mapping[str, int], unsettled: Changes | None
+        self, version: int, left: Mapping[str, int], unsettled: ChangedKeys | None
     ) -> None:
         """Start a new interval, because the slot has changed its owner or lost a holder.
 
@@ -107,7 +107,7 @@ class SlotLog:
         self.intervals = {at: changes for at, changes in self.intervals.items() if at > version}
         self.departures = tuple(left for left in self.departures if left.left_in > version)
 
-    def missed_by(self, node: str, baseline: Baseline) -> Changes | None:
+    def missed_by(self, node: str, baseline: Baseline) -> ChangedKeys | None:
         """Return the changes that a returning node has missed; None if the log may not have all."""
         if baseline.version < self.since:
             return None
@@ -115,7 +115,7 @@ class SlotLog:
         departure = next((left for left in later if left.node == node), None)
         if departure and baseline.commit < departure.commit:
             return None
-        missed = Changes()
+        missed = ChangedKeys()
         for began, changes in self.intervals.items():
             if began > baseline.version:
                 missed.update(changes)
@@ -141,7 +141,7 @@ class SlotLog:
         self.lacks = history.lacks
         self.is_partial = history.is_partial
         for began, keys, prefixes in history.intervals:
-            self.intervals.setdefault(began, Changes()).update(Changes.of((keys, prefixes)))
+            self.intervals.setdefault(began, ChangedKeys()).update(ChangedKeys.of((keys, prefixes)))
         self.trim()
 
 

@@ -1,7 +1,7 @@
-"""The marks that prefix deletes leave: range tombstones, as in RocksDB.
+"""The range tombstones that prefix deletes leave, as in RocksDB.
 
-A mark hides the entries of its selector up to a version, in every tier and for every kind of read,
-from the moment it is added. It goes when `Purge` has removed them all.
+A tombstone hides the entries of its selector up to a version, in every tier and for every kind of
+read, from the moment it is added. It goes when `Purge` has removed them all.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.operations.selectors import prefix_of, selection_of, selects
 
-MAX_MARKS = 1024  # by weight; further prefix deletes wait until some have gone
+MAX_TOMBSTONES = 1024  # by weight; further prefix deletes wait until some have gone
 
 
 @dataclass(slots=True, eq=False)
-class Mark:
+class Tombstone:
     """The tombstone of a prefix delete, which hides the matching entries up to ``version``.
 
     Attributes:
@@ -50,7 +50,7 @@ class Mark:
 
     @property
     def weight(self) -> int:
-        """The mark's share of MAX_MARKS, which grows with the time to match a key."""
+        """The tombstone's share of MAX_TOMBSTONES, which grows with the time to match a key."""
         return len(selection_of(self.selector).glob) or 1
 
     def note_removed(self, key: bytes) -> None:
@@ -76,53 +76,59 @@ class Clears:
     """The tombstones of this node's prefix deletes.
 
     Attributes:
-        by_prefix: The marks, the oldest first. Empty if there are none.
+        by_prefix: The tombstones, the oldest first. Empty if there are none.
     """
 
     def __init__(self) -> None:
-        self.by_prefix: dict[bytes, list[Mark]] = {}
+        self.by_prefix: dict[bytes, list[Tombstone]] = {}
         self._lengths: set[int] = set()
         self.count = self.weight = 0
 
-    def __iter__(self) -> Iterator[Mark]:
-        return (mark for marks in self.by_prefix.values() for mark in marks)
+    def __iter__(self) -> Iterator[Tombstone]:
+        return (tombstone for tombstones in self.by_prefix.values() for tombstone in tombstones)
 
     def has_room(self, application: int, selector: bytes) -> bool:
-        """Return whether a delete may add its mark.
+        """Return whether a delete may add its tombstone.
 
-        The marks of other namespaces that only wait for a tier count towards twice the limit.
+        The tombstones of other namespaces that only wait for a tier count towards twice the limit.
         """
         namespace = namespace_of(prefix_of(selector))
         rivals = (m for m in self if not m.is_counted or namespace_of(m.prefix) == namespace)
-        return _fits(rivals, application, MAX_MARKS) and _fits(self, application, 2 * MAX_MARKS)
+        return _fits(rivals, application, MAX_TOMBSTONES) and _fits(
+            self, application, 2 * MAX_TOMBSTONES
+        )
 
-    def add(self, mark: Mark) -> None:
-        self.by_prefix.setdefault(mark.prefix, []).append(mark)
-        self._lengths.add(len(mark.prefix))
+    def add(self, tombstone: Tombstone) -> None:
+        self.by_prefix.setdefault(tombstone.prefix, []).append(tombstone)
+        self._lengths.add(len(tombstone.prefix))
         self.count += 1
-        self.weight += mark.weight
+        self.weight += tombstone.weight
 
-    def remove(self, done: Collection[Mark]) -> None:
-        kept = [mark for mark in self if mark not in done]
+    def remove(self, done: Collection[Tombstone]) -> None:
+        kept = [tombstone for tombstone in self if tombstone not in done]
         self.by_prefix = {}
         self._lengths = set()
         self.count = self.weight = 0
-        for mark in kept:
-            self.add(mark)
+        for tombstone in kept:
+            self.add(tombstone)
 
-    def repeated_by(self, mark: Mark) -> Iterator[Mark]:
+    def repeated_by(self, tombstone: Tombstone) -> Iterator[Tombstone]:
         """Yield the finished marks that hide nothing beyond what this later one hides."""
-        for other in self.by_prefix[mark.prefix]:
-            is_same = other.selector == mark.selector and other.slots == mark.slots
-            if is_same and other.is_counted and other.version < mark.version:
+        for other in self.by_prefix[tombstone.prefix]:
+            is_same = other.selector == tombstone.selector and other.slots == tombstone.slots
+            if is_same and other.is_counted and other.version < tombstone.version:
                 yield other
 
-    def hiding(self, key: bytes, slot: int, version: int) -> Mark | None:
+    def hiding(self, key: bytes, slot: int, version: int) -> Tombstone | None:
         """Return the tombstone of a prefix delete that covers this version of the key, or None."""
         for length in self._lengths:
-            for mark in self.by_prefix.get(key[:length], ()):
-                if version <= mark.version and mark.slots[slot] and selects(mark.selector, key):
-                    return mark
+            for tombstone in self.by_prefix.get(key[:length], ()):
+                if (
+                    version <= tombstone.version
+                    and tombstone.slots[slot]
+                    and selects(tombstone.selector, key)
+                ):
+                    return tombstone
         return None
 
     def may_hide(self, keys: Iterable[bytes]) -> bool:
@@ -130,18 +136,18 @@ class Clears:
 
     def scan_again(self) -> None:
         """Make all scans due at once, because a tier that they could not read is back."""
-        for mark in self:
-            mark.due = 0.0
+        for tombstone in self:
+            tombstone.due = 0.0
 
     def forget_slots(self, slots: Collection[int]) -> None:
         """Stop applying tombstones to these slots, which their owners are about to refill."""
-        for mark in self:
+        for tombstone in self:
             for slot in slots:
-                mark.slots[slot] = 0
+                tombstone.slots[slot] = 0
 
 
-def _fits(marks: Iterable[Mark], application: int, limit: int) -> bool:
+def _fits(tombstones: Iterable[Tombstone], application: int, limit: int) -> bool:
     held = Counter[int]()
-    for mark in marks:
-        held[mark.application] += mark.weight
+    for tombstone in tombstones:
+        held[tombstone.application] += tombstone.weight
     return may_take(held, application, limit)

@@ -39,10 +39,10 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.store.tiers.entry import COLD
 
 WINDOW = 8  # read messages in flight
 WINDOW_BYTES = 8 * 2**20  # of all messages in flight

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from tiercluster.node.store.tiers.entry import EXPECTED, GONE
+from tiercluster.node.common.tier_index import EXPECTED, GONE, TierIndex
 
 
 class Completeness:
@@ -42,28 +42,29 @@ class Completeness:
     def __init__(self) -> None:
         self.known: set[int] = set()
         self.unaccounted: set[int] = set()
-        self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
+        # For each tier, the number of each slot's newest loss.
+        self._losses: dict[TierIndex, dict[int, int]] = {GONE: {}}
         self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
         self.backfillable: dict[int, int] = {}
-        self.thinned: dict[int, int] = {}
+        self.partly_stored: dict[int, int] = {}
         self.passed_over: set[int] = set()
         self.filled_first: set[int] = set()
         self.visited: set[int] = set()
         self._written_off: set[int] = set()
         self.loss_number = 0
 
-    def lose(self, slots: Iterable[int], place: int = GONE) -> None:
+    def lose(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
         """Mark slots as incomplete, so that they are backfilled.
 
         Args:
             slots: The slots that lack entries.
-            place: GONE if the entries are lost for good, or the tier whose outage hides them. With
-                DIVERGENT the slots lack nothing, but need a backfill to remove entries that their
-                owner never saw.
+            tier_index: GONE if the entries are lost for good, or the tier whose outage hides them.
+                With DIVERGENT the slots lack nothing, but need a backfill to remove entries that
+                their owner never saw.
         """
-        self.backfillable.update(self._note(slots, place))
+        self.backfillable.update(self._note(slots, tier_index))
 
     def expect(self, slots: Iterable[int]) -> None:
         """Mark slots for a resync, because another node has recovered entries in them.
@@ -94,19 +95,19 @@ class Completeness:
             del self.postponed[slot]
             self.backfillable[slot] = self.loss_number
 
-    def thin(self, slots: Iterable[int]) -> None:
+    def note_partly_stored(self, slots: Iterable[int]) -> None:
         """Record that these slots lack entries for which this node will never have room."""
         self.loss_number += 1
-        self.thinned |= dict.fromkeys(slots, self.loss_number)
+        self.partly_stored |= dict.fromkeys(slots, self.loss_number)
 
     def may_lack(self, slot: int) -> bool:
         """Whether another holder may have entries of the slot that this node has not."""
-        return slot in self.incomplete or slot in self.thinned
+        return slot in self.incomplete or slot in self.partly_stored
 
-    def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
+    def _note(self, slots: Iterable[int], tier_index: TierIndex) -> dict[int, int]:
         self.loss_number += 1
         lost = dict.fromkeys(slots, self.loss_number)
-        self._losses.setdefault(place, {}).update(lost)
+        self._losses.setdefault(tier_index, {}).update(lost)
         self._newest.update(lost)
         self.incomplete.update(lost)
         return lost
@@ -119,9 +120,9 @@ class Completeness:
         newest = self._newest.items() if loss_number < self.loss_number else ()
         return [slot for slot, number in newest if number > loss_number]
 
-    def end_outage(self, place: int, *, is_kept: bool) -> None:
+    def end_outage(self, tier_index: TierIndex, *, is_kept: bool) -> None:
         """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
-        hidden = self._losses.pop(place, {})
+        hidden = self._losses.pop(tier_index, {})
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
         self.backfillable = dict.fromkeys(self.incomplete, self.loss_number)
@@ -152,9 +153,9 @@ class Completeness:
         self.known.difference_update(slots)
 
     def _clear(self, slots: set[int], loss_number: int | None) -> None:
-        for slot in self.thinned.keys() & slots:
-            if loss_number is None or self.thinned[slot] <= loss_number:
-                del self.thinned[slot]
+        for slot in self.partly_stored.keys() & slots:
+            if loss_number is None or self.partly_stored[slot] <= loss_number:
+                del self.partly_stored[slot]
         for slot in self.incomplete & slots:
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
             # 1. A backfill of this slot begins, and brings x.
@@ -191,9 +192,9 @@ class Completeness:
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
         return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)
 
-    def forget_thinned(self) -> None:
+    def forget_partly_stored(self) -> None:
         """Stop asking the replicas about thinned slots, because the cluster has no replicas."""
-        self.thinned.clear()
+        self.partly_stored.clear()
 
     # --- what is known of lost rows ---------------------------------------------------------------
 

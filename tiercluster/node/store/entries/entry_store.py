@@ -18,16 +18,17 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import COLD, GONE, HOT, TIER_INDEXES, WARM, TierIndex
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch
 from tiercluster.node.store.ledger.ledger_table import LedgerTable, address_of
-from tiercluster.node.store.ledger.suspended import Baseline, Changes
+from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.parts.part_table import LargeValue, PartTable
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
+from tiercluster.node.store.tiers.entry import UNCHECKED, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.operations.ranking import LAST
@@ -72,7 +73,7 @@ class Found(NamedTuple):
     flags: int
     expires: float
     value: bytes
-    place: int
+    tier_index: TierIndex
     address: int = 0  # of a packed entry
 
     def record(self, key: bytes) -> Record:
@@ -95,7 +96,10 @@ class Unknown(Enum):
     LATER = auto()  # there was no room or time to read it
 
 
-FAILED, OUT, LACKING, LATER = Unknown
+FAILED = Unknown.FAILED
+OUT = Unknown.OUT
+LACKING = Unknown.LACKING
+LATER = Unknown.LATER
 
 LookupResult = Found | NeedsFetch | Unknown | None
 Fetched = dict[int, Record | Unknown | None]  # what was read, by address; None: it is gone
@@ -156,7 +160,7 @@ class EntryStore(Job):
         self.is_redundant = False
         self._was_short = False  # at the last `_watch_room`, which acts when a shortage ends
         self._live = [NOT_LIVE] * 3
-        self._generations = [0] * 3  # by place; see `watch_tiers`
+        self._generations = [0] * 3  # by tier index; see `watch_tiers`
         tier_health.watch_trips(self.watch_tiers)  # or its slots would seem complete until a tick
 
     # --- what may be read -------------------------------------------------------------------------
@@ -253,9 +257,9 @@ class EntryStore(Job):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
 
-    def is_out(self, place: int) -> bool:
+    def is_out(self, tier_index: TierIndex) -> bool:
         """Return whether a tier is out of service, so that its entries cannot be read."""
-        return self.tier_health.live[place] == NOT_LIVE
+        return self.tier_health.live[tier_index] == NOT_LIVE
 
     @property
     def is_disk_readable(self) -> bool:
@@ -274,7 +278,7 @@ class EntryStore(Job):
     def is_all_in_hot(self) -> bool:
         """Whether a miss in the hot tier is final, so no other tier or replica need be asked."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
-        may_lack = self.completeness.incomplete or self.completeness.thinned
+        may_lack = self.completeness.incomplete or self.completeness.partly_stored
         ledger_index = self.ledger_index
         in_ledger = ledger_index.is_used and (ledger_index.unloaded or ledger_index.count)
         return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
@@ -370,24 +374,26 @@ class EntryStore(Job):
         fetched: Fetched,
         may_unpack: bool,
     ) -> LookupResult:
-        place, serial, size_bytes = self.locate(address)
-        if place == GONE:
+        tier_index, serial, size_bytes = self.locate(address)
+        if tier_index == GONE:
             return self._absent(slot)
-        if self.tier_health.live[place] == NOT_LIVE:
+        if self.tier_health.live[tier_index] == NOT_LIVE:
             return OUT
         if address not in fetched:
             if serial or not may_unpack:
                 return _new(NeedsFetch, (slot, address))
             self.unpacked_bytes += size_bytes
-            fetched[address] = self.unpack(slot, address, place, now)
+            fetched[address] = self.unpack(slot, address, tier_index, now)
         record = fetched[address]
         if isinstance(record, Unknown):
             return record
         if record is None or record.key != key or self.is_cleared(key, slot, record.version):
             return self._absent(slot)
-        return _new(Found, (record.version, record.flags, expires, record.value, place, address))
+        return _new(
+            Found, (record.version, record.flags, expires, record.value, tier_index, address)
+        )
 
-    def locate(self, address: int) -> tuple[int, int, int]:
+    def locate(self, address: int) -> tuple[TierIndex, int, int]:
         """Return the tier, on-disk block number (0 if in memory) and block size for an address."""
         return (self.ledger_index if address < 0 else self.packed).locate(address)
 
@@ -403,31 +409,31 @@ class EntryStore(Job):
         return address < 0 or self.packed.mark(address)
 
     def unpack(
-        self, slot: int, address: int, place: int, now: float, heads: bool = False
+        self, slot: int, address: int, tier_index: TierIndex, now: float, heads: bool = False
     ) -> Record | Unknown | None:
         """Read a live entry from its block in memory. ``heads``: its value may be left out."""
         if address < 0:
             return self.ledger_index.pending_record(address)
-        record = (self.warm if place == WARM else self.packed.leaving).read(address, heads)
+        record = (self.warm if tier_index == WARM else self.packed.leaving).read(address, heads)
         if not isinstance(record, Failure):
-            if place == WARM:
+            if tier_index == WARM:
                 self.tier_health.succeeded(WARM, now)
             return record
-        self.tier_health.failed(place, record, now)
+        self.tier_health.failed(tier_index, record, now)
         if record.kind is not FailureKind.CORRUPT:
             return FAILED
         self.discard(slot, address)
         return None
 
-    def place_of(self, key: bytes, slot: int, now: float) -> int:
+    def tier_of(self, key: bytes, slot: int, now: float) -> TierIndex:
         """Return the tier that has the key, even if out of service, or GONE. No block is read."""
         if key in self.directory.positions[slot]:
-            place = GONE if self.is_garbage(key, slot, now) else HOT
+            tier_index = GONE if self.is_garbage(key, slot, now) else HOT
         else:
             indexed = self.packed.index.find(key, slot)
-            place = self.packed.locate(indexed[0])[0] if indexed and indexed[1] > now else GONE
-        if place != GONE or not self.ledger_index.is_used:
-            return place
+            tier_index = self.packed.locate(indexed[0])[0] if indexed and indexed[1] > now else GONE
+        if tier_index != GONE or not self.ledger_index.is_used:
+            return tier_index
         if slot in self.ledger_index.unloaded:  # if the disk works, a lookup says to ask again
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
         id, expires = self.ledger_index.find(key, slot) or (0, now)
@@ -450,18 +456,18 @@ class EntryStore(Job):
         elif found := self.packed.index.find(key, slot):
             self.packed.mark(found[0])
 
-    def count(self, place: int) -> int:
+    def count(self, tier_index: TierIndex) -> int:
         """How many entries a tier has."""
-        if place == COLD:
+        if tier_index == COLD:
             return self.packed.count(COLD) + self.ledger_index.count
-        return self.directory.count if place == HOT else self.packed.count(WARM)
+        return self.directory.count if tier_index == HOT else self.packed.count(WARM)
 
     @property
     def has_entries_out(self) -> bool:
         """Whether a tier that is out of service has entries."""
         live = self.tier_health.live
         return any(
-            self.count(place) for place, generation in enumerate(live) if generation == NOT_LIVE
+            self.count(tier_index) for tier_index in TIER_INDEXES if live[tier_index] == NOT_LIVE
         )
 
     @property
@@ -536,18 +542,20 @@ class EntryStore(Job):
         self.clears.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
-    def suspend(self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, Changes]) -> None:
+    def suspend(
+        self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, ChangedKeys]
+    ) -> None:
         """Hide these slots' persistent entries, so that unchanged ones can be restored later.
 
         Call this before `doubt`. By slot, ``baselines`` says up to when the entries are current,
         and ``unsettled`` names keys that must not be restored.
         """
         for slot, baseline in baselines.items():
-            changed = Changes()
+            changed = ChangedKeys()
             changed.update(unsettled.get(slot, changed))
-            for mark in self.clears:  # the purge does not see hidden rows
-                if mark.slots[slot]:
-                    changed.add_prefix(mark.selector, mark.version)
+            for tombstone in self.clears:  # the purge does not see hidden rows
+                if tombstone.slots[slot]:
+                    changed.add_prefix(tombstone.selector, tombstone.version)
             self.ledger_index.suspend(slot, baseline, changed)
         self.unchecked |= self.ledger_index.suspended.keys() & baselines
 
@@ -558,7 +566,7 @@ class EntryStore(Job):
         """
         self.change_log.note_prefix(selector, slots, version)
         for slot in self.ledger_index.suspended.keys() & slots:
-            self.ledger_index.suspended[slot].note(Changes(prefixes={selector: version}))
+            self.ledger_index.suspended[slot].note(ChangedKeys(prefixes={selector: version}))
 
     def resume_checks(self, slots: Iterable[int]) -> None:
         """Wait again for the owners of these slots, which may have had unchecked entries before."""
@@ -673,8 +681,8 @@ class EntryStore(Job):
         if not self.is_garbage(key, slot, now):
             return False
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
-        if position and (mark := self.clears.hiding(key, slot, self.hot.versions[position])):
-            mark.note_removed(key)  # only the prefix delete has ended it
+        if position and (tombstone := self.clears.hiding(key, slot, self.hot.versions[position])):
+            tombstone.note_removed(key)  # only the prefix delete has ended it
             self.forget(key, slot)
         self.directory.remove(key, slot)
         return True
@@ -713,7 +721,7 @@ class EntryStore(Job):
             return
         self.left["evicted"] += count
         if self.budget.is_short:
-            self.completeness.thin(slots)
+            self.completeness.note_partly_stored(slots)
 
     def note_space(self, size_bytes: int) -> None:
         """Record the space available to the cold tier: the size of its files plus free space."""
@@ -729,8 +737,8 @@ class EntryStore(Job):
             self.missing.end_shortage()
         has_ended = self._was_short and not self.budget.is_short
         self._was_short = self.budget.is_short
-        if has_ended and self.completeness.thinned:
-            self.completeness.lose(self.completeness.thinned.keys() & self.kept)
+        if has_ended and self.completeness.partly_stored:
+            self.completeness.lose(self.completeness.partly_stored.keys() & self.kept)
 
     def drop(self, slot: int, now: float) -> None:
         """Record that no tier could store an entry, and delay refetching it from other nodes."""
@@ -740,7 +748,7 @@ class EntryStore(Job):
     def drop_oversized(self, slot: int) -> None:
         """Record that an entry is too large for this node, so that no resync waits for it."""
         self.left["dropped_too_large"] += 1
-        self.completeness.thin((slot,))
+        self.completeness.note_partly_stored((slot,))
 
     def discard(self, slot: int, address: int) -> None:
         """Discard the unreadable entry at this address, and count it as lost or evicted."""
@@ -750,16 +758,18 @@ class EntryStore(Job):
             self.left["evicted"] += self.ledger_index.discard(slot, address)
             # The read that has found the row gone is answered before the commit is reported.
             if slot in self.completeness.filled_first:
-                self.completeness.thin((slot,))
+                self.completeness.note_partly_stored((slot,))
         else:
-            self.discard_damaged(slot, address, ALL_WORDS)
+            self.discard_damaged(slot, address, ALL_KEY_HASHES)
 
-    def discard_damaged(self, slot: int, address: int, words: range) -> None:
+    def discard_damaged(self, slot: int, address: int, key_hashes: range) -> None:
         """Discard a corrupt persistent entry, so that it is fetched again from another node.
 
-        The entry is searched for in ``words``, a range of key hashes.
+        The entry is searched for in ``key_hashes``, a range of key hashes.
         """
-        self.lose((slot,), "unreadable", self.ledger_index.discard_damaged(slot, address, words))
+        self.lose(
+            (slot,), "unreadable", self.ledger_index.discard_damaged(slot, address, key_hashes)
+        )
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
@@ -784,16 +794,17 @@ class EntryStore(Job):
     def watch_tiers(self) -> None:
         """Update which slots lack entries after a tier fails, returns, is reset or grows."""
         self._watch_room()
-        for place, live in enumerate(self.tier_health.live):
-            if self._generations[place] != self.tier_health.generation(place):
-                self._generations[place] = self.tier_health.generation(place)
-                self._abandon_entries(place)
-            was, self._live[place] = self._live[place], live
+        for tier_index in TIER_INDEXES:
+            live = self.tier_health.live[tier_index]
+            if self._generations[tier_index] != self.tier_health.generation(tier_index):
+                self._generations[tier_index] = self.tier_health.generation(tier_index)
+                self._abandon_entries(tier_index)
+            was, self._live[tier_index] = self._live[tier_index], live
             if was == NOT_LIVE and live != NOT_LIVE:
-                self.completeness.end_outage(place, is_kept=True)
+                self.completeness.end_outage(tier_index, is_kept=True)
                 self.clears.scan_again()
-            elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
-                self.completeness.lose(self.kept, place)
+            elif was != NOT_LIVE and live == NOT_LIVE and self.count(tier_index):
+                self.completeness.lose(self.kept, tier_index)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.
@@ -813,33 +824,33 @@ class EntryStore(Job):
             self.completeness.note_unknown(self.ledger_index.unloaded)
         self.ledger_index.abandon()
 
-    def abandon(self, place: int) -> None:
+    def abandon(self, tier_index: TierIndex) -> None:
         """Discard everything in a tier, because the tier was drained or was found empty."""
-        if place == COLD:
+        if tier_index == COLD:
             if self.parts:
                 self.completeness.lose(self.kept)
             for value in self.parts.values.values():
                 self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
-        self._abandon_entries(place)
+        self._abandon_entries(tier_index)
 
-    def _abandon_entries(self, place: int) -> None:
+    def _abandon_entries(self, tier_index: TierIndex) -> None:
         """Permanently discard a tier's entries, and count them as lost.
 
         Entries in the hot tier become invisible, and are removed in the background. The parts of
         large values stay, because they never change and each read verifies them.
         """
-        count = self.count(place)
+        count = self.count(tier_index)
         self.left["tier_lost"] += count
-        if count and self._live[place] != NOT_LIVE:
+        if count and self._live[tier_index] != NOT_LIVE:
             self.completeness.lose(self.kept)
-        self.completeness.end_outage(place, is_kept=False)
-        if place == HOT:
+        self.completeness.end_outage(tier_index, is_kept=False)
+        if tier_index == HOT:
             self.ledger_index.forget_copies(range(SLOTS))
         else:
-            blocks = self.warm.blocks if place == WARM else self.packed.leaving
+            blocks = self.warm.blocks if tier_index == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
-        if place == COLD:
+        if tier_index == COLD:
             self.log.clear()
             self.abandon_ledger()
 

@@ -15,11 +15,11 @@ from collections.abc import Iterable
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.tier_index import COLD, GONE, WARM, TierIndex
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
-from tiercluster.node.store.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
 NO_BLOCK = 1 << 62
@@ -52,11 +52,11 @@ class PackedEntries:
         self.dropped_from = 1  # some blocks were left in memory
         self.unreleased += dead
 
-    def locate(self, address: int) -> tuple[int, int, int]:
+    def locate(self, address: int) -> tuple[TierIndex, int, int]:
         """Find the block of the entry at an address.
 
         Returns:
-            The entry's place (WARM, COLD or GONE), the block's serial on the disk (0 if it is in
+            The entry's tier (WARM, COLD or GONE), the block's serial on the disk (0 if it is in
             memory), and the block's unpacked size.
         """
         number = address // MAX_ENTRIES
@@ -95,7 +95,7 @@ class PackedEntries:
     def forget_slots(self, slots: Iterable[int]) -> None:
         """Forget everything in these slots, at once."""
         for slot in slots:
-            self.unreleased += self.index.cut(slot, ALL_WORDS)
+            self.unreleased += self.index.cut(slot, ALL_KEY_HASHES)
 
     def release(self, address: int) -> bool:
         """Mark the entry as dead in its block, and return whether it was alive."""
@@ -133,8 +133,8 @@ class PackedEntries:
         lowest, self.dropped_from = self.dropped_from, NO_BLOCK
         return lowest
 
-    def count(self, place: int) -> int:
-        """Return the number of live entries in the blocks of the tier ``place``, WARM or COLD."""
-        if place == WARM:
+    def count(self, tier_index: TierIndex) -> int:
+        """Return the number of live entries in the blocks of a tier, WARM or COLD."""
+        if tier_index == WARM:
             return self.warm.blocks.live
         return self.leaving.live + self._log.count

@@ -20,7 +20,8 @@ from collections import OrderedDict
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.node.store.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
+from tiercluster.node.common.tier_index import COLD, REMOTE
+from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
 from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
 from tiercluster.operations.parts import PREFIX as LEASES
 from tiercluster.values.keys import TAGS_MARK
@@ -109,7 +110,7 @@ class Retention:
         disk space. That read must follow the second so soon that the hot tier would still have had
         the entry.
         """
-        if found.place == REMOTE:
+        if found.tier_index == REMOTE:
             return True
         was_read = self._store.mark(found.address)
         if self.belongs_in_hot(key, found):
@@ -117,9 +118,9 @@ class Retention:
         if self.admission is None:
             return was_read
         self.admission.note_read(key, is_miss=False)
-        if 0 < self._store.locate(found.address)[1] < self._store.log.hand:
+        if 0 < self._store.locate(found.address)[1] < self._store.log.clock_hand:
             return True  # the hand has passed its block, which is about to be evicted
-        if not was_read or found.place != COLD or self._reread.pop(key):
+        if not was_read or found.tier_index != COLD or self._reread.pop(key):
             return was_read
         self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
         return False

@@ -13,13 +13,13 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import HOT
 from tiercluster.node.store.tables.key_hashes import namespace_of
-from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.selectors import prefix_of
 
-from .clears import MAX_MARKS, Mark
+from .clears import MAX_TOMBSTONES, Tombstone
 from .entry_store import OUT, EntryStore
 from .packed import NO_BLOCK
 from .walk import END, Listing, Walk
@@ -36,7 +36,7 @@ REST_STEPS = 10  # between two rounds of the index
 
 STEP_ENTRIES = 2000  # released in one turn
 PURGED_KEYS = 256  # in a page, of which one turn may have several
-AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
+AGAIN_S = 30.0  # between two walks for a tombstone whose entries could not all be read
 
 
 class ExpirySweep(Job):
@@ -60,7 +60,7 @@ class ExpirySweep(Job):
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_S
-            tidy_crowded(self._store.directory.positions, self._store.hashes.word_of, now)
+            tidy_crowded(self._store.directory.positions, self._store.hashes.hash_of, now)
         while now >= self._due:
             self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
         self._index_due = max(self._index_due, now - LATEST_S)
@@ -102,7 +102,7 @@ class ExpirySweep(Job):
         leaf = packed.unreleased.popleft()
         for location in leaf.locations:
             packed.release(packed.index.address(location))
-        return LEAF_COST + 2 * len(leaf.words)
+        return LEAF_COST + 2 * len(leaf.key_hashes)
 
     def _prune(self) -> Iterator[int]:
         """Remove expired and dead records from the index in an endless loop, a section at a time.
@@ -129,18 +129,18 @@ class ExpirySweep(Job):
                         spares = slot in self._store.unchecked
                         gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))
-                        cost = len(leaf.words) + REMOVAL_COST * len(gone)
+                        cost = len(leaf.key_hashes) + REMOVAL_COST * len(gone)
                     yield LEAF_COST + cost
             # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
             yield from [ENTRIES_PER_S // REST_STEPS] * REST_STEPS
 
 
-_Lane = tuple[bytes, int]  # a namespace, and the number of slots that a prefix in it spans
+_Scope = tuple[bytes, int]  # a namespace, and the number of slots that a prefix in it spans
 
 
 @dataclass(slots=True)
 class _Job:
-    marks: list[Mark]
+    tombstones: list[Tombstone]
     slots: list[int]
     position: int = 0
     unread: set[int] = field(default_factory=set)  # slots
@@ -162,7 +162,7 @@ class Purge(Job):
     def __init__(self, store: EntryStore, walk: Walk) -> None:
         self._store = store
         self._walk = walk
-        self._jobs: dict[_Lane, _Job] = {}  # the next one first
+        self._jobs: dict[_Scope, _Job] = {}  # the next one first
         self._is_reading = False
         self.waiting: list[Callable[[float], None]] = []
 
@@ -175,7 +175,7 @@ class Purge(Job):
 
     def clear(
         self, selector: bytes, slots: Sequence[int], version: int, now: float, by: int = TRUSTED
-    ) -> Mark:
+    ) -> Tombstone:
         """Delete the selected entries in these slots, up to this version, at once.
 
         ``by`` is the application that has asked this node for the delete.
@@ -183,39 +183,39 @@ class Purge(Job):
         index = self._store.packed.index
         ledger = self._store.ledger_index
         prefix = prefix_of(selector)
-        words = self._store.hashes.words_of(prefix)
+        key_hashes = self._store.hashes.hash_range_of(prefix)
         is_whole = selector == namespace_of(prefix) and self._store.trusts_hashes
         covered = bytearray(SLOTS)
         cut = []
         for slot in slots:
             covered[slot] = 1
             if is_whole and slot in index.leaves:
-                cut += index.cut(slot, words)
+                cut += index.cut(slot, key_hashes)
         ledger_cut = ledger.clear(selector, slots, is_whole) if ledger.is_used else []
-        mark = Mark(selector, covered, version, cut, ledger_cut, application=by)
-        self._store.clears.add(mark)
-        if repeated := set(self._store.clears.repeated_by(mark)):
+        tombstone = Tombstone(selector, covered, version, cut, ledger_cut, application=by)
+        self._store.clears.add(tombstone)
+        if repeated := set(self._store.clears.repeated_by(tombstone)):
             self._store.clears.remove(repeated)
         self._store.note_cleared(selector, slots, version)
         self._begin(now)
-        return mark
+        return tombstone
 
     @property
     def _discards(self) -> bool:
         """Whether marks are scarce, and the unreadable entries that keep them have other copies."""
-        return self._store.is_redundant and self._store.clears.weight >= MAX_MARKS // 2
+        return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
 
     def _begin(self, now: float) -> None:
-        due: dict[_Lane, list[Mark]] = {}
+        due: dict[_Scope, list[Tombstone]] = {}
         discards = self._discards
-        for mark in self._store.clears:
-            if mark.due <= now or discards:
-                lane = namespace_of(mark.prefix), len(slots_with(mark.prefix))
-                if lane not in self._jobs:
-                    due.setdefault(lane, []).append(mark)
-        for lane, marks in due.items():
-            covered = zip(*{bytes(mark.slots) for mark in marks}, strict=True)
-            self._jobs[lane] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
+        for tombstone in self._store.clears:
+            if tombstone.due <= now or discards:
+                scope = namespace_of(tombstone.prefix), len(slots_with(tombstone.prefix))
+                if scope not in self._jobs:
+                    due.setdefault(scope, []).append(tombstone)
+        for scope, tombstones in due.items():
+            covered = zip(*{bytes(tombstone.slots) for tombstone in tombstones}, strict=True)
+            self._jobs[scope] = _Job(tombstones, [s for s, of in enumerate(covered) if any(of)])
 
     def tick(self, now: float) -> None:
         """Purge one page of entries in the next namespace."""
@@ -225,46 +225,49 @@ class Purge(Job):
             self._notify(now)
         if not self.is_busy:
             return
-        lane = next(iter(self._jobs))
-        job = self._jobs[lane] = self._jobs.pop(lane)
-        if mark := next((mark for mark in job.marks if mark.cut or mark.ledger_cut), None):
-            mark.note_released(self._release(mark, now))
+        scope = next(iter(self._jobs))
+        job = self._jobs[scope] = self._jobs.pop(scope)
+        if tombstone := next(
+            (tombstone for tombstone in job.tombstones if tombstone.cut or tombstone.ledger_cut),
+            None,
+        ):
+            tombstone.note_released(self._release(tombstone, now))
             self._notify(now)
             return
         self._is_reading = True
-        prefix = job.marks[0].prefix if len(job.marks) == 1 else lane[0]
+        prefix = job.tombstones[0].prefix if len(job.tombstones) == 1 else scope[0]
         # With the copied rows, because a copy may leave hot while the page is read.
         listing = Listing(prefix, job.slots, job.position, most=PURGED_KEYS, with_copied=True)
-        self._walk.read(listing, partial(self._remove, lane, listing), now)
+        self._walk.read(listing, partial(self._remove, scope, listing), now)
 
-    def _release(self, mark: Mark, now: float) -> int:
+    def _release(self, tombstone: Tombstone, now: float) -> int:
         """Free a batch of a deleted namespace's entries, and return how many were still live."""
         packed = self._store.packed
         index = self._store.packed.index
         count = released = 0
-        while mark.ledger_cut and released < STEP_ENTRIES:
-            released += len(mark.ledger_cut[-1].leaf.words)
-            count += self._store.ledger_index.release(mark.ledger_cut.pop(), now)
-        while mark.cut and released < STEP_ENTRIES:
-            leaf = mark.cut.pop()
-            released += len(leaf.words)
+        while tombstone.ledger_cut and released < STEP_ENTRIES:
+            released += len(tombstone.ledger_cut[-1].leaf.key_hashes)
+            count += self._store.ledger_index.release(tombstone.ledger_cut.pop(), now)
+        while tombstone.cut and released < STEP_ENTRIES:
+            leaf = tombstone.cut.pop()
+            released += len(leaf.key_hashes)
             for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
                 if packed.release(index.address(location)) and expires + index.shift_s > now:
                     count += 1
         return count
 
-    def _remove(self, lane: _Lane, listing: Listing, now: float) -> None:
+    def _remove(self, scope: _Scope, listing: Listing, now: float) -> None:
         store = self._store
-        job = self._jobs[lane]
+        job = self._jobs[scope]
         for slot, entry in listing.hot:
             if store.is_cleared(entry.key, slot, entry.version):
                 store.clean(entry.key, slot, now)
         for slot, address in listing.below:
             record = listing.fetched[address]
             if isinstance(record, Record):
-                mark = store.clears.hiding(record.key, slot, record.version)
-                if mark and store.is_at(record.key, slot, address):
-                    mark.note_removed(record.key)
+                tombstone = store.clears.hiding(record.key, slot, record.version)
+                if tombstone and store.is_at(record.key, slot, address):
+                    tombstone.note_removed(record.key)
                     store.parts.note_deleted(record.key)
                     store.packed.forget(record.key, slot)
                     store.ledger_index.forget(record.key, slot)
@@ -279,11 +282,15 @@ class Purge(Job):
         job.position = listing.end
         self._is_reading = False
         if listing.end == END:
-            del self._jobs[lane]
-            for mark in job.marks:
-                mark.end_scan(now + AGAIN_S)
+            del self._jobs[scope]
+            for tombstone in job.tombstones:
+                tombstone.end_scan(now + AGAIN_S)
             store.clears.remove(
-                {mark for mark in job.marks if job.unread.isdisjoint(slots_with(mark.prefix))}
+                {
+                    tombstone
+                    for tombstone in job.tombstones
+                    if job.unread.isdisjoint(slots_with(tombstone.prefix))
+                }
             )
             self._begin(now)
         self._notify(now)

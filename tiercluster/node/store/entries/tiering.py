@@ -30,17 +30,25 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tier_index import (
+    COLD,
+    GONE,
+    HOT,
+    REMOTE,
+    WARM,
+    TierIndex,
+)
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.changes import Batch, Replication
 from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
+from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.eviction import FOR_WORK, PINNED_SHARE
 from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
-from .clears import MAX_MARKS
+from .clears import MAX_TOMBSTONES
 from .cold_queue import BATCH_BYTES, ColdQueue, Excerpts
 from .entry_store import EntryStore, Found
 from .retention import Retention, pinned_for
@@ -179,7 +187,7 @@ class Tiering(Job):
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
         return is_hot_well and store.put_hot(batch) is None
 
-    def place(self, record: Record, slot: int, expires: float, now: float) -> int:
+    def place(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store an entry in the fastest tier that takes it.
 
         Returns:
@@ -188,12 +196,12 @@ class Tiering(Job):
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
         self._store.forget(record.key, slot)
-        place = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
-        if self._store.accounts and place in (WARM, COLD):
+        tier_index = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+        if self._store.accounts and tier_index in (WARM, COLD):
             self._store.accounts.charge((record.key,), (record.value,))
-        return place
+        return tier_index
 
-    def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
+    def place_own(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store a client's write, like `place`.
 
         Returns:
@@ -206,9 +214,9 @@ class Tiering(Job):
         if needs_disk and size > store.budget.largest:
             self._store.forget(record.key, slot)
             return GONE
-        place = self.place(record, slot, expires, now)
-        if place != GONE or store.is_disk_writable:
-            return place
+        tier_index = self.place(record, slot, expires, now)
+        if tier_index != GONE or store.is_disk_writable:
+            return tier_index
         if not self._replicas.can_keep(slot, needs_disk):
             return GONE
         store.drop(slot, now)
@@ -272,12 +280,12 @@ class Tiering(Job):
         self.was_full = self.is_full
         return self.was_full
 
-    def evict(self, place: int, now: float) -> None:
+    def evict(self, tier_index: TierIndex, now: float) -> None:
         """Shrink a memory tier whose size limit was lowered. The disk shrinks at its next write."""
-        if place != COLD:
+        if tier_index != COLD:
             self._charge_index()
             self.make_room(now)
-        if place == WARM:
+        if tier_index == WARM:
             self._drop_overflow(0, "dropped")
 
     def _above(self, share: int = 0) -> int:
@@ -331,7 +339,12 @@ class Tiering(Job):
             self._replicas.drop(slot, entry.key)
 
     def move(
-        self, record: Record, slot: int, expires: float, now: float, to: Sequence[int] | None = None
+        self,
+        record: Record,
+        slot: int,
+        expires: float,
+        now: float,
+        to: Sequence[TierIndex] | None = None,
     ) -> bool:
         """Store an entry that has left its tier in a lower one. Return False if none takes it."""
         is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
@@ -340,40 +353,46 @@ class Tiering(Job):
         return is_moved
 
     def _put_first(
-        self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]
-    ) -> int:
+        self, record: Record, slot: int, expires: float, now: float, to: Sequence[TierIndex]
+    ) -> TierIndex:
         """Store an absent key's entry in the first tier of ``to`` that takes it.
 
         Returns:
             That tier, or GONE.
         """
         is_for_ledger = record.flags & PERSISTENT
-        for place in to:
-            if is_for_ledger and place != HOT:
+        for tier_index in to:
+            if is_for_ledger and tier_index != HOT:
                 if self._store.ledger_index.keep(record, slot, expires, is_in_hot=False):
                     return COLD
                 is_for_ledger = False
-            if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
-                return place
+            if tier_index in self._tier_health.writable and self._put(
+                tier_index, record, slot, expires, now
+            ):
+                return tier_index
         return GONE
 
-    def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
-        if place == COLD:
+    def _put(
+        self, tier_index: TierIndex, record: Record, slot: int, expires: float, now: float
+    ) -> bool:
+        if tier_index == COLD:
             packed = self._packed
             has_room = packed.leaving.size_bytes < self._queue_bytes
             is_taken = has_room and self._fits_disk(record)
             return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
-        failure = self._try(place, record, slot, expires)
+        failure = self._try(tier_index, record, slot, expires)
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         while failure and (
-            self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
+            self._recovery.failed(tier_index, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
         ):
-            if not (failure := self._try(place, record, slot, expires)):
-                self._recovery.succeeded(place, is_write=True, now=now)
+            if not (failure := self._try(tier_index, record, slot, expires)):
+                self._recovery.succeeded(tier_index, is_write=True, now=now)
         return failure is None
 
-    def _try(self, place: int, record: Record, slot: int, expires: float) -> Failure | None:
-        if place == HOT:
+    def _try(
+        self, tier_index: TierIndex, record: Record, slot: int, expires: float
+    ) -> Failure | None:
+        if tier_index == HOT:
             return self._store.put_hot(Batch.of(record, slot, expires))
         return self._packed.add(record, slot, expires)
 
@@ -411,7 +430,7 @@ class Tiering(Job):
         writable = self._tier_health.writable
         leaving = self._packed.leaving.size_bytes
         flags = 0
-        if self._store.clears.weight >= 2 * MAX_MARKS:
+        if self._store.clears.weight >= 2 * MAX_TOMBSTONES:
             flags |= Pressure.MARKS
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         ledger = self._store.ledger_index
@@ -466,7 +485,7 @@ class Tiering(Job):
         store = self._store
         if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
             return
-        if found.place != HOT:
+        if found.tier_index != HOT:
             self._move_up(key, slot, found, now)
         if position := store.directory.positions[slot].get(key):
             store.hot.policy.pin(position, FOR_WORK)
@@ -522,7 +541,7 @@ class SecondChance(Job):
 
     @property
     def is_busy(self) -> bool:
-        return self._log.waits_for_hand and self._store.is_disk_writable
+        return self._log.waits_for_clock_hand and self._store.is_disk_writable
 
     def compact(self, until: int) -> None:
         """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
@@ -541,7 +560,7 @@ class SecondChance(Job):
 
     @property
     def is_compacting(self) -> bool:
-        return self._log.hand < self._compacts_until and not self._log.is_crowded
+        return self._log.clock_hand < self._compacts_until and not self._log.is_crowded
 
     @property
     def _due_bytes(self) -> int:
@@ -590,7 +609,7 @@ class SecondChance(Job):
         log = self._log
         wanted = _Wanted()
         size_bytes = 0
-        serial = log.hand
+        serial = log.clock_hand
         left = self._due_bytes
         is_crowded = log.is_crowded
         end = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)

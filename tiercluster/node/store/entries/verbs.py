@@ -46,14 +46,15 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.tier_index import COLD, GONE, HOT, REMOTE, TierIndex
 from tiercluster.node.store.changes import (
     NO_IDEMPOTENCY_KEY,
     Batch,
     Replication,
     idempotency_key_of,
 )
-from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, TAG_BITS
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
@@ -73,7 +74,7 @@ from tiercluster.values.serialization import (
 )
 
 from .block_reads import PORTION_BYTES
-from .clears import MAX_MARKS, Mark
+from .clears import MAX_TOMBSTONES, Tombstone
 from .entry_store import LATER, EntryStore, Found, Keys, Unknown
 from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .reads import ReadCounts
@@ -93,7 +94,7 @@ _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
 _SET = int(Mode.SET)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
-_NOTHING = Found(0, 0, NEVER, b"", 0)
+_NOTHING = Found(0, 0, NEVER, b"", HOT)
 _UNREAD = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
 _ABSENT = OK, Counter(found=False, integer=True, value=0, version=0), b""
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
@@ -103,7 +104,7 @@ _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 _MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of its key"), b""
-_MANY_MARKS = Status.RETRY, Refusal("too many deletes wait for a disk or an absent node"), b""
+_MANY_TOMBSTONES = Status.RETRY, Refusal("too many deletes wait for a disk or an absent node"), b""
 
 Change = Callable[[list[Found | None], float], Answer | None]
 Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
@@ -117,7 +118,7 @@ class Verbs:
         declines_fill: Tells whether a recomputed value must leave the old entry of a key and slot.
 
     Attributes:
-        hits: The number of hits, by place (HOT, WARM, COLD, REMOTE).
+        hits: The number of hits, by tier index (HOT, WARM, COLD, REMOTE).
         misses: The number of keys answered without a value.
     """
 
@@ -134,7 +135,7 @@ class Verbs:
     def __post_init__(self) -> None:
         self._change_log = self._store.change_log
         self._answer_bytes = self._store.memory.one_answer_bytes(MAX_READ_BYTES)
-        self._counting: dict[int, Mark] = {}  # the newest marks, by version
+        self._counting: dict[int, Tombstone] = {}  # the newest tombstones, by version
         self.hits = [0, 0, 0, 0]
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
 
@@ -265,12 +266,12 @@ class Verbs:
             self.misses += 1
             retention.note_miss(key)
             return
-        self.hits[outcome.place] += 1
-        if outcome.place == COLD:
+        self.hits[outcome.tier_index] += 1
+        if outcome.tier_index == COLD:
             self._cold_bytes += len(outcome.value)
-        if outcome.place >= COLD:
+        if outcome.tier_index >= COLD:
             self._reads.recent.note_slow(key)
-        if outcome.place == HOT:
+        if outcome.tier_index == HOT:
             self._store.directory.hit(key, slot)
         elif retention.note_hit(key, outcome) and self._tiering.promoted < max_promoted:
             self._tiering.promote(key, slot, outcome, now)
@@ -286,14 +287,14 @@ class Verbs:
             an entry under an alternative key (`variant_keys`), which the caller should read.
         """
         for variant in variant_keys(key):
-            if self._store.place_of(variant, slot, now) != GONE:
+            if self._store.tier_of(variant, slot, now) != GONE:
                 return NOT_STORED
         if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
             return NOT_STORED
         record = Record(key, self._store.next_version(), ENVELOPE, claim_placeholder(token))
-        place = self._put_one(record, slot, now + CLAIM_S, now)
+        tier_index = self._put_one(record, slot, now + CLAIM_S, now)
         self._tiering.make_room(now)
-        return NOT_STORED if place == GONE else record.version
+        return NOT_STORED if tier_index == GONE else record.version
 
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Answer with the version, time to live and encoding of each key, without its value."""
@@ -366,7 +367,7 @@ class Verbs:
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether an unavailable tier or member may still have this absent key."""
-        if self._store.place_of(key, slot, now) != GONE:
+        if self._store.tier_of(key, slot, now) != GONE:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
 
@@ -398,7 +399,7 @@ class Verbs:
             if claims:
                 for at, entry in enumerate(found):
                     # An entry that is there already serves as the claim.
-                    if entry and entry is not _UNREAD and (moves_up or entry.place == HOT):
+                    if entry and entry is not _UNREAD and (moves_up or entry.tier_index == HOT):
                         self._tiering.pin_claimed(args.keys[at], slots[at], entry, now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
@@ -495,20 +496,20 @@ class Verbs:
         The callback ``answer`` gets their versions, with NOT_STORED for those that no tier took.
         """
         replication = self._replication
-        places = []
+        tier_indexes = []
         is_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
         if batch.keys:
             for subset in batch.split(ROOM_EACH):
-                places += self._put(subset, idempotency_key, now)
+                tier_indexes += self._put(subset, idempotency_key, now)
                 is_full = self._tiering.make_room(now)
-        if is_full or replication.is_pressed or GONE in places or COLD in places:
-            return self._answer_after_disks(batch, places, answer, origin, now)
+        if is_full or replication.is_pressed or GONE in tier_indexes or COLD in tier_indexes:
+            return self._answer_after_disks(batch, tier_indexes, answer, origin, now)
         return answer(batch.versions)
 
-    def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[int]:
+    def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[TierIndex]:
         """Store the entries, queue them for the replicas, and return the tier of each.
 
         The ``idempotency_key`` is None if there are no replicas.
@@ -517,28 +518,35 @@ class Verbs:
         if self._change_log.slots:
             self._change_log.note_keys(batch.keys, batch.slots)
         if self._tiering.put_in_hot(batch):
-            place = HOT
+            tier_index = HOT
         elif count > 1:
             return [self._put(single, idempotency_key, now)[0] for single in batch.split(1)]
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            place = self._tiering.place_own(Record(key, version, flags, value), slot, expires, now)
-            if place == GONE:  # the old value must go from the replicas, too
+            tier_index = self._tiering.place_own(
+                Record(key, version, flags, value), slot, expires, now
+            )
+            if tier_index == GONE:  # the old value must go from the replicas, too
                 self._not_stored += 1
                 self._remove(key, slot)
                 return [GONE]
         self._stored += count
         if idempotency_key is not None:
             self._replication.put_all(batch, idempotency_key)
-        return [place] * count
+        return [tier_index] * count
 
-    def _put_one(self, record: Record, slot: int, expires: float, now: float) -> int:
+    def _put_one(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store and replicate one entry without an idempotency key, and return its tier."""
         idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
         return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
-        self, batch: Batch, places: list[int], answer: Stores, origin: Origin, now: float
+        self,
+        batch: Batch,
+        tier_indexes: list[TierIndex],
+        answer: Stores,
+        origin: Origin,
+        now: float,
     ) -> Answer | None:
         """Delay the answer, and so the client's next write, until the disks have caught up.
 
@@ -547,8 +555,10 @@ class Verbs:
         store = self._store
         tiering = self._tiering
         replication = self._replication
-        versions = [NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(places)]
-        on_disk = [at for at, place in enumerate(places) if place == COLD]
+        versions = [
+            NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(tier_indexes)
+        ]
+        on_disk = [at for at, tier_index in enumerate(tier_indexes) if tier_index == COLD]
         keys = batch.keys
         slots = batch.slots
         newest = store.packed.numbers.last
@@ -563,7 +573,7 @@ class Verbs:
             if store.is_disk_writable:
                 return answer(versions)
             for at in on_disk:
-                is_gone = store.place_of(keys[at], slots[at], now) == GONE
+                is_gone = store.tier_of(keys[at], slots[at], now) == GONE
                 if is_gone and not replication.can_keep(slots[at], needs_disk=False):
                     versions[at] = NOT_STORED
             return answer(versions)
@@ -594,7 +604,7 @@ class Verbs:
         def act(outcomes: list[Outcome], now: float) -> Answer | None:
             found = [_UNREAD if isinstance(outcome, Unknown) else outcome for outcome in outcomes]
             unread = [key for key, outcome in zip(keys, found, strict=True) if outcome is _UNREAD]
-            if unread and (not is_blind or GONE in [self._store.place_of(*k, now) for k in unread]):
+            if unread and (not is_blind or GONE in [self._store.tier_of(*k, now) for k in unread]):
                 return NOT_NOW
             return change(found, now)
 
@@ -749,10 +759,10 @@ class Verbs:
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
-            after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
+            after = end >> KEY_HASH_BITS << TAG_BITS | end % (1 << TAG_BITS)
             self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
-        first = slot << WORD_BITS | self._store.hashes.words_of(args.prefix)[tag]
+        first = slot << KEY_HASH_BITS | self._store.hashes.hash_range_of(args.prefix)[tag]
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )
@@ -775,26 +785,28 @@ class Verbs:
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
-            return _MANY_MARKS
+            return _MANY_TOMBSTONES
         version = store.next_version()
         self._counting[version] = self._purge.clear(args.selector, slots, version, now, application)
-        if len(self._counting) > 2 * MAX_MARKS:
+        if len(self._counting) > 2 * MAX_TOMBSTONES:
             del self._counting[next(iter(self._counting))]
         self._replication.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
     def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
-        mark = self._counting.get(version := args.cursor)
-        if mark is None or mark.selector != args.selector:  # the sender's right covers no other
+        tombstone = self._counting.get(version := args.cursor)
+        if (
+            tombstone is None or tombstone.selector != args.selector
+        ):  # the sender's right covers no other
             return OK, Count(0, LAST), b""
 
         def answer(now: float) -> None:
-            count = mark.take_count()
+            count = tombstone.take_count()
             self._outbox.answer(
-                origin, (OK, Count(count, LAST if mark.is_counted else version), b"")
+                origin, (OK, Count(count, LAST if tombstone.is_counted else version), b"")
             )
 
-        if mark.is_counted:
+        if tombstone.is_counted:
             answer(now)
         else:
             self._purge.waiting.append(answer)
@@ -805,7 +817,7 @@ class Verbs:
 class Gathering:
     """The values of a GET that are known so far."""
 
-    __slots__ = ("values", "entries", "flags", "meta", "sizes")
+    __slots__ = ("entries", "flags", "meta", "sizes", "values")
 
     def __init__(self, meta: bool, sizes: list[int], flags: list[int], values: list[bytes]) -> None:
         self.meta = meta
@@ -858,9 +870,9 @@ class Gathering:
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
         found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
         versions = tuple(entry.version for entry in found)
-        places = bytes(entry.place for entry in found)
+        tier_indexes = bytes(entry.tier_index for entry in found)
         ttls = tuple(seconds_left(entry.expires, now) for entry in found)
-        return OK, Values(sizes, flags, versions, ttls, places), body
+        return OK, Values(sizes, flags, versions, ttls, tier_indexes), body
 
 
 def seconds_left(expires: float, now: float) -> float | None:

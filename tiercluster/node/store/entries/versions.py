@@ -15,9 +15,9 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.store.ledger.ledger_table import id_at
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
-from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KEY_HASH_BITS
 
 from .cold_queue import BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .entry_store import EntryStore
@@ -29,9 +29,9 @@ REMEMBERED_S = 60.0  # after the last page
 def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, range]]:
     """Yield each slot with its range of key hashes between two scan positions (`walk.py`)."""
     for slot in slots:
-        base = slot << WORD_BITS
-        if words := range(max(first - base, 0), min(end - base, ALL_WORDS.stop)):
-            yield slot, words
+        base = slot << KEY_HASH_BITS
+        if key_hashes := range(max(first - base, 0), min(end - base, ALL_KEY_HASHES.stop)):
+            yield slot, key_hashes
 
 
 class Versions(Job):
@@ -94,22 +94,22 @@ class Versions(Job):
         ledger = self._store.ledger_index
         counts = dict[int, int]()
         count = heads = size_bytes = 0
-        for slot, words in spans(slots if self._is_readable else (), first, until):
+        for slot, key_hashes in spans(slots if self._is_readable else (), first, until):
             if count >= PAGE:
-                return slot << WORD_BITS, counts, size_bytes
+                return slot << KEY_HASH_BITS, counts, size_bytes
             last = -1
-            for word, address, _ in packed.index.entries(slot, words):
-                if word != last and (max(count, heads) >= PAGE or size_bytes >= BATCH_BYTES):
-                    return slot << WORD_BITS | word, counts, size_bytes
+            for key_hash, address, _ in packed.index.entries(slot, key_hashes):
+                if key_hash != last and (max(count, heads) >= PAGE or size_bytes >= BATCH_BYTES):
+                    return slot << KEY_HASH_BITS | key_hash, counts, size_bytes
                 count = count + 1
-                last = word
+                last = key_hash
                 _, serial, block_bytes = packed.locate(address)
                 if serial and serial not in counts and not log.knows_versions(serial):
                     counts[serial] = log.counts[serial - log.first]
                     heads = heads + counts[serial]
                     size_bytes = size_bytes + block_bytes
             if ledger.versions:
-                count += sum([len(leaf.words) for leaf in ledger.index.leaves.get(slot, ())])
+                count += sum([len(leaf.key_hashes) for leaf in ledger.index.leaves.get(slot, ())])
         return until, counts, size_bytes
 
     def _arrived(
@@ -135,31 +135,31 @@ class Versions(Job):
         serial = self._packed.locate(address)[1]
         return serial and self._store.log.version_of(serial, address % MAX_ENTRIES)
 
-    def entries(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
+    def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float, int]]:
         """Yield key hash, address, expiry and version of the entries with known versions.
 
         They may be expired, hidden as possibly outdated, or hidden by a prefix delete.
         """
         if not self._is_readable:
             return
-        for index_entry in self._packed.index.entries(slot, words):
+        for index_entry in self._packed.index.entries(slot, key_hashes):
             if version := self._at(index_entry[1]):
                 yield *index_entry, version
         ledger = self._store.ledger_index
         if not (self._is_readable and ledger.versions):
             return
-        for index_entry in ledger.rows(slot, words, with_copied=True):
+        for index_entry in ledger.rows(slot, key_hashes, with_copied=True):
             if version := ledger.versions.get(id_at(index_entry[1]), 0):
                 yield *index_entry, version
 
-    def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> int:
+    def confirm(self, slot: int, key_hashes: range, expiries: Mapping[int, float]) -> int:
         """Unhide the entries whose versions the owner says are current, and return their number.
 
         The mapping ``expiries`` gives the expiry for each current version.
         """
-        held = ((address, version) for _, address, _, version in self.entries(slot, words))
+        held = ((address, version) for _, address, _, version in self.entries(slot, key_hashes))
         found = {address: expiries[version] for address, version in held if version in expiries}
-        self._packed.index.confirm(slot, words, found)
+        self._packed.index.confirm(slot, key_hashes, found)
         if in_ledger := {address: expires for address, expires in found.items() if address < 0}:
-            self._store.ledger_index.confirm(slot, words, in_ledger)
+            self._store.ledger_index.confirm(slot, key_hashes, in_ledger)
         return len(found)

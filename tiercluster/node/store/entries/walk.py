@@ -15,8 +15,9 @@ from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.common.cold_messages import TIMEOUT_S
-from tiercluster.node.store.tables.key_hashes import WORD_BITS
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
+from tiercluster.node.common.tier_index import COLD, GONE, HOT
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
+from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.hot import bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
@@ -101,8 +102,8 @@ class Walk:
     def _choose(self, listing: Listing, now: float) -> None:
         store = self._store
         prefix = listing.prefix
-        words = store.hashes.words_of(prefix)
-        word_of = store.hashes.word_of
+        key_hashes = store.hashes.hash_range_of(prefix)
+        hash_of = store.hashes.hash_of
         listing.hot = []
         listing.below = []
         listing.unloaded = []
@@ -113,13 +114,13 @@ class Walk:
         counts_keys_only = listing.heads and bool(prefix)
         count = size_bytes = checked = 0
         for slot in listing.slots:
-            base = slot << WORD_BITS
+            base = slot << KEY_HASH_BITS
             positions = store.directory.positions[slot]
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
-            if listing.first >= base + words.stop or not (positions or is_below):
+            if listing.first >= base + key_hashes.stop or not (positions or is_below):
                 continue
             is_enough = count >= min(listing.enough, listing.most) or checked >= PAGE_CHECKS
             if is_enough or (is_unloaded and store.is_loading and base > listing.first):
@@ -127,37 +128,37 @@ class Walk:
                 return
             if is_unloaded:
                 listing.unloaded.append(slot)
-            start = max(words.start, listing.first - base)
+            start = max(key_hashes.start, listing.first - base)
             last = -1
-            unlisted = range(start, words.stop)
-            keys, span = bucket_of(store.directory.positions, slot, unlisted, word_of)
+            unlisted = range(start, key_hashes.stop)
+            keys, span = bucket_of(store.directory.positions, slot, unlisted, hash_of)
             checked += len(keys)
             hot: list[_Listed] = [
-                (word_of(key), key, 0.0) for key in keys if key.startswith(prefix)
+                (hash_of(key), key, 0.0) for key in keys if key.startswith(prefix)
             ]
             hot = nsmallest(2 * listing.most, [listed for listed in hot if listed[0] >= start])
             packed: Iterable[_Listed] = store.packed.index.entries(slot, span)
             persistent: Iterable[_Listed] = ledger.rows(slot, span, with_copied)
-            for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
-                is_full = word != last and (
+            for key_hash, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
+                is_full = key_hash != last and (
                     count >= listing.most or size_bytes >= listing.most_bytes
                 )
-                if is_full or base + word >= listing.until:
-                    listing.end = base + word
+                if is_full or base + key_hash >= listing.until:
+                    listing.end = base + key_hash
                     return
                 if which in listing.skips:
                     continue
                 count = count + 1
-                last = word
+                last = key_hash
                 if isinstance(which, bytes):
                     listing.hot.append((slot, entry := store.hot.entry(positions[which])))
                     size_bytes += 0 if listing.heads else len(entry.value)
                 elif expires > store.expired_before(slot, now):
-                    place, _, block_bytes = store.locate(which)
+                    tier_index, _, block_bytes = store.locate(which)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
-                    if place != GONE:
+                    if tier_index != GONE:
                         listing.below.append(NeedsFetch(slot, which))
-            if span.stop < words.stop:
+            if span.stop < key_hashes.stop:
                 listing.end = base + span.stop
                 return
 
@@ -173,13 +174,13 @@ class Walk:
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, now)
             incomplete.update(completeness.lost_since(loss_number))
-            lacking = incomplete | completeness.thinned.keys()
+            lacking = incomplete | completeness.partly_stored.keys()
             lacking.update(listing.hidden if listing.prefix else ())
             candidates = listing.slots if lacking else ()
             doubtful = [
                 slot
                 for slot in candidates
-                if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
+                if listing.first >> KEY_HASH_BITS <= slot and slot << KEY_HASH_BITS < listing.end
                 if slot in lacking and self._replicas.exist(slot)
             ]
             if mine is None or not doubtful:
@@ -240,10 +241,10 @@ class Walk:
         for (slot, entry), position in zip(listing.hot, positions, strict=True):
             # Only its place now counts. While the page was read, the entry may have got a new
             # expiry and been demoted, also by a drain that has closed hot since.
-            place = HOT if position else store.place_of(entry.key, slot, now)
-            if position or (place != HOT and self._exists(entry.record, slot, now)):
+            tier_index = HOT if position else store.tier_of(entry.key, slot, now)
+            if position or (tier_index != HOT and self._exists(entry.record, slot, now)):
                 keys.append(entry.key)
-            elif place == HOT and is_hot_out:
+            elif tier_index == HOT and is_hot_out:
                 listing.hidden.add(slot)
         for slot, address in listing.below:
             record = listing.fetched[address]
@@ -257,4 +258,4 @@ class Walk:
 
     def _exists(self, record: Record, slot: int, now: float) -> bool:
         is_cleared = self._store.is_cleared(record.key, slot, record.version)
-        return not is_cleared and self._store.place_of(record.key, slot, now) != GONE
+        return not is_cleared and self._store.tier_of(record.key, slot, now) != GONE

@@ -40,7 +40,7 @@ class Put(NamedTuple):
     """A persistent entry to insert into the ledger.
 
     Attributes:
-        word: The hash by which the index sorts the key (`key_hashes.py`).
+        key_hash: The hash by which the index sorts the key (`key_hashes.py`).
         check: Further bits of the key's hash.
         size: The size class (`packed_index.py`).
         worth: The packed size, cost and hits (`worths.py`).
@@ -48,7 +48,7 @@ class Put(NamedTuple):
     """
 
     id: int
-    word: int
+    key_hash: int
     check: int
     size: int
     expires: float

@@ -26,11 +26,12 @@ from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.common.tier_index import COLD, TierIndex
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, Picked, size_of
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.operations.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.operations.selectors import prefix_of, selects
@@ -39,7 +40,7 @@ from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
-from .suspended import Baseline, Changes, Suspension
+from .suspended import Baseline, ChangedKeys, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
@@ -99,8 +100,10 @@ class Rows:
     def may_have(self, key: bytes, slot: int) -> bool:
         return slot in self.unloaded or self.index.find(key, slot) is not None
 
-    def may_have_any(self, words: range, slots: Iterable[int]) -> bool:
-        return any(slot in self.unloaded or any(self.index.entries(slot, words)) for slot in slots)
+    def may_have_any(self, key_hashes: range, slots: Iterable[int]) -> bool:
+        return any(
+            slot in self.unloaded or any(self.index.entries(slot, key_hashes)) for slot in slots
+        )
 
 
 class LedgerTable:
@@ -230,7 +233,7 @@ class LedgerTable:
         expiries: Mapping[int, float | None],
         deferred: Mapping[bytes, float | None],
     ) -> None:
-        """Queue the changes that an earlier process has saved as `Arrears`."""
+        """Queue the changes that an earlier process has saved as `MissedChanges`."""
         self.gaps = dict.fromkeys(gaps, self.commit)
         self.expiries = {id: (self.commit, expires) for id, expires in expiries.items()}
         for key, expires in deferred.items():
@@ -238,7 +241,7 @@ class LedgerTable:
                 self.forget(key, slot_of(key))
             else:
                 self.retime(key, slot_of(key), expires + self.index.shift_s)
-        self.dirty = {}  # the arrears have made these changes durable
+        self.dirty = {}  # the missed changes have made these changes durable
 
     def abandon(self) -> None:
         """Discard the ledger's entries, because its disk was emptied or is no longer trusted."""
@@ -309,30 +312,32 @@ class LedgerTable:
         """Return whether a write of the key may replace a row, even an expired one."""
         return self._rows.may_have(key, slot)
 
-    def rows(self, slot: int, words: range, with_copied: bool) -> Iterator[tuple[int, int, float]]:
+    def rows(
+        self, slot: int, key_hashes: range, with_copied: bool
+    ) -> Iterator[tuple[int, int, float]]:
         """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
 
         Rows that have a copy in hot are skipped unless ``with_copied`` is set.
         """
-        for word, number, expires in self.index.entries(slot, words):
+        for key_hash, number, expires in self.index.entries(slot, key_hashes):
             id = slot << ROW_BITS | number
             if with_copied or not self.is_copied(id):
-                yield word, address_of(id), expires
+                yield key_hash, address_of(id), expires
 
-    def manifests_and(self, namespace: range, slot: int, words: range) -> Iterator[Picked]:
+    def manifests_and(self, namespace: range, slot: int, key_hashes: range) -> Iterator[Picked]:
         """Search a range of a slot's key hashes for manifests, and for the rows of a namespace."""
-        for picked in self.index.pick(slot, words, MANIFEST_BIT, namespace):
+        for picked in self.index.pick(slot, key_hashes, MANIFEST_BIT, namespace):
             rows = (
-                (word, address_of(slot << ROW_BITS | number), expires)
-                for word, number, expires in picked.entries
+                (key_hash, address_of(slot << ROW_BITS | number), expires)
+                for key_hash, number, expires in picked.entries
             )
-            yield Picked(picked.first_word, picked.searched, rows)
+            yield Picked(picked.first_hash, picked.searched, rows)
 
     def is_copied(self, id: int) -> bool:
         """Return whether the persistent entry with this row id is also cached in the hot tier."""
         return id in self._copies.get(id >> ROW_BITS, ())
 
-    def locate(self, address: int) -> tuple[int, int, int]:
+    def locate(self, address: int) -> tuple[TierIndex, int, int]:
         """Return a row's tier, its serial for a disk read (0 if in memory), and its maximum size.
 
         Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
@@ -369,16 +374,18 @@ class LedgerTable:
         if not before or (worth == before and not is_read):
             return
         self.worths.change(id, worth)
-        priority = self._priority(key, self._hashes.word_of(key), worth)
+        priority = self._priority(key, self._hashes.hash_of(key), worth)
         if put := self.pending.get(id):
             self.pending[id] = put._replace(worth=worth, priority=priority)
         if id & ROW_MASK <= self.last_sent and (id in self.read or len(self.read) < MAX_READ):
             self.read[id] = worth, priority
 
-    def _priority(self, key: bytes, word: int, worth: int) -> float:
+    def _priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
         return (
-            TOKEN_PRIORITY if is_token(key) else self._budget.ranking.clock + gain_in(worth, word)
+            TOKEN_PRIORITY
+            if is_token(key)
+            else self._budget.ranking.clock + gain_in(worth, key_hash)
         )
 
     # --- new entries ------------------------------------------------------------------------------
@@ -424,10 +431,10 @@ class LedgerTable:
         self.worths.add(id, worth)
         if self.missing.slots:  # a displaced entry may have outlived its old row
             self.missing.note_changed(key, slot)
-        word, check = self._hashes.word_and_check(key)
-        row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
+        key_hash, check = self._hashes.hash_and_check(key)
+        row = id, key_hash, check, size_of(size_bytes), expires - self.index.shift_s
         stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
-        if (priority := self._priority(key, word, worth)) < TOKEN_PRIORITY:
+        if (priority := self._priority(key, key_hash, worth)) < TOKEN_PRIORITY:
             budget.ranking.note_newest(priority)
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
         budget.add_pending(size_bytes + PUT_BYTES)
@@ -569,14 +576,14 @@ class LedgerTable:
         """
         prefix = prefix_of(selector)
         self.missing.note_cleared(prefix, slots)
-        words = self._hashes.words_of(prefix)
+        key_hashes = self._hashes.hash_range_of(prefix)
         cuts = list[Cut]()
-        if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
+        if any(rows and rows.may_have_any(key_hashes, slots) for rows in (self._rows, self.former)):
             self.cleared[selector] = self.commit
         if not is_whole:
             return cuts
         for slot in self.index.leaves.keys() & slots:
-            if leaves := self.index.cut(slot, words):
+            if leaves := self.index.cut(slot, key_hashes):
                 copied = {id for id, key in self._copies[slot].items() if key.startswith(prefix)}
                 cuts += [Cut(slot, leaf, copied) for leaf in leaves]
                 for id in copied:
@@ -592,14 +599,14 @@ class LedgerTable:
                 count += 1
         return count
 
-    def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+    def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
         """Hide the row at an address, searching this range of key hashes, and have it deleted.
 
         Returns:
             Whether an entry is lost: False if there is no such row, or hot has a copy.
         """
         id = id_at(address)
-        if not self.index.hide(slot, id & ROW_MASK, words):
+        if not self.index.hide(slot, id & ROW_MASK, key_hashes):
             return False
         self._write_expiry(id, UNCHECKED)
         self.hidden_in = self.commit
@@ -608,19 +615,19 @@ class LedgerTable:
             self.displace(key)
         return not key
 
-    def discard_damaged(self, slot: int, address: int, words: range) -> bool:
+    def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
         """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
 
         The arguments and the result are as for `discard`.
         """
-        row = self.index.entry_at(slot, id_at(address) & ROW_MASK, words)
+        row = self.index.entry_at(slot, id_at(address) & ROW_MASK, key_hashes)
         if row is None:
             return False
         self.counts["rows_damaged"] += 1
         leaf, at = row
         if not self.is_copied(id_at(address)):
             self._note_missing(slot, leaf, at, leaf.expiries[at], Loss.DAMAGED)
-        return self.discard(slot, address, words)
+        return self.discard(slot, address, key_hashes)
 
     def _note_missing(self, slot: int, leaf: Leaf, at: int, expires: float, cause: Loss) -> None:
         """Record a discarded entry as a possible data loss, to be checked against other nodes.
@@ -629,7 +636,7 @@ class LedgerTable:
         ledger's own clock.
         """
         worth = self.worths.get(slot << ROW_BITS | leaf.locations[at] & ROW_MASK)
-        self.missing.note_row(slot, leaf.words[at], worth, expires + self.index.shift_s, cause)
+        self.missing.note_row(slot, leaf.key_hashes[at], worth, expires + self.index.shift_s, cause)
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
@@ -661,16 +668,18 @@ class LedgerTable:
         """Delay the answers about all keys until the next commit is on the disk."""
         self.cleared[b""] = self.commit
 
-    def confirm(self, slot: int, words: range, expiries: dict[int, float]) -> None:
+    def confirm(self, slot: int, key_hashes: range, expiries: dict[int, float]) -> None:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
         by_id = {id_at(address): expires for address, expires in expiries.items()}
-        self.index.confirm(slot, words, {id & ROW_MASK: expires for id, expires in by_id.items()})
+        self.index.confirm(
+            slot, key_hashes, {id & ROW_MASK: expires for id, expires in by_id.items()}
+        )
         for id, expires in by_id.items():
             self._write_expiry(id, expires)
 
     # --- suspended rows ---------------------------------------------------------------------------
 
-    def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
+    def suspend(self, slot: int, baseline: Baseline, changed: ChangedKeys) -> None:
         """Hide a slot's persistent entries as possibly outdated, to be restored later.
 
         They are current up to the point ``baseline``. The keys in ``changed`` are never restored.
@@ -691,7 +700,7 @@ class LedgerTable:
         self.suspended[slot].remember(self.index.leaves.get(slot, ()))
         self.index.doubt(slot)
 
-    def judge_suspended(self, slot: int, missed: Changes | None, *, are_needed: bool) -> None:
+    def judge_suspended(self, slot: int, missed: ChangedKeys | None, *, are_needed: bool) -> None:
         """Decide on a slot's suspended rows, by the owner's log of changes.
 
         Args:
@@ -748,8 +757,8 @@ class LedgerTable:
         """
         del self.suspended[slot]
         self.resumed_in = self.commit
-        for word, number in self.index.unchecked(slot):
-            self.index.pop(slot, word, number)
+        for key_hash, number in self.index.unchecked(slot):
+            self.index.pop(slot, key_hash, number)
             self._release(slot << ROW_BITS | number)
             self.hidden_in = self.commit
 
@@ -839,7 +848,7 @@ class LedgerTable:
         self.gaps = {slot: due for slot, due in self.gaps.items() if due > number}
         self.yielding = {id: due for id, due in self.yielding.items() if due > number}
 
-    def removed(self, id: int, word: int) -> tuple[float, bytes]:
+    def removed(self, id: int, key_hash: int) -> tuple[float, bytes]:
         """Remove from the index a row that the disk has evicted or swept.
 
         Returns:
@@ -848,7 +857,7 @@ class LedgerTable:
         """
         self.versions.pop(id, None)
         self.worths.remove(id)
-        return self.index.pop(id >> ROW_BITS, word, id & ROW_MASK), self._drop_copy(id)
+        return self.index.pop(id >> ROW_BITS, key_hash, id & ROW_MASK), self._drop_copy(id)
 
 
 def _all_numbers() -> Numbers:

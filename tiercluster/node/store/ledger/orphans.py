@@ -31,7 +31,7 @@ from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import Picked
 from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
@@ -114,13 +114,13 @@ class Orphans(Job):
         checks = 0
         for slot, picked in self._candidates():
             if checks >= PAGE_CHECKS:
-                self._position = slot, picked.first_word
+                self._position = slot, picked.first_hash
                 return page
             checks += picked.searched
 
-            for word, address, expires in picked.entries:
+            for key_hash, address, expires in picked.entries:
                 if len(page) >= PAGE_ROWS or size_bytes >= PAGE_BYTES:
-                    self._position = slot, word
+                    self._position = slot, key_hash
                     return page
                 if expires > now:
                     page.append(NeedsFetch(slot, address))
@@ -135,12 +135,12 @@ class Orphans(Job):
         """
         ledger = self._store.ledger_index
         owned = self._store.owned
-        in_catalog = self._store.hashes.words_of(_CATALOG)
-        first_slot, first_word = self._position
+        in_catalog = self._store.hashes.hash_range_of(_CATALOG)
+        first_slot, first_hash = self._position
         for slot in range(first_slot, SLOTS):
             if owned[slot] and slot in ledger.index.leaves:
-                words = ALL_WORDS[first_word:] if slot == first_slot else ALL_WORDS
-                for picked in ledger.manifests_and(in_catalog, slot, words):
+                key_hashes = ALL_KEY_HASHES[first_hash:] if slot == first_slot else ALL_KEY_HASHES
+                for picked in ledger.manifests_and(in_catalog, slot, key_hashes):
                     yield slot, picked
 
     def _read(self, page: list[NeedsFetch], now: float) -> None:

@@ -77,10 +77,12 @@ class Restorer(Job):
     def _unread(self, suspension: Suspension) -> list[NeedsFetch]:
         unread = (
             NeedsFetch(self._slot, address)
-            for words in dict.fromkeys(
-                map(self._store.hashes.words_of, map(prefix_of, suspension.changed.prefixes))
+            for key_hashes in dict.fromkeys(
+                map(self._store.hashes.hash_range_of, map(prefix_of, suspension.changed.prefixes))
             )
-            for _, address, expires in self._ledger_index.rows(self._slot, words, with_copied=True)
+            for _, address, expires in self._ledger_index.rows(
+                self._slot, key_hashes, with_copied=True
+            )
             if expires == UNCHECKED and address not in self._records
         )
         return list(islice(unread, PORTION))

@@ -26,7 +26,7 @@ from tiercluster.operations.selectors import any_selects, prefix_of, selects
 
 from .batches import ROW_MASK
 
-ANY_VERSION = 2**63 - 1  # in `Changes.prefixes`: any key with that prefix may have changed
+ANY_VERSION = 2**63 - 1  # in `ChangedKeys.prefixes`: any key with that prefix may have changed
 MAX_PREFIXES = 64  # that are remembered for one slot
 NEWEST_COMMIT = 2**63 - 1  # in the `Baseline` of a running process
 
@@ -35,7 +35,7 @@ PlainChanges = tuple[tuple[int, ...], _Prefixes]
 
 
 @dataclass(slots=True)
-class Changes:
+class ChangedKeys:
     """A set of changed keys in one slot.
 
     Attributes:
@@ -48,7 +48,7 @@ class Changes:
     prefixes: dict[bytes, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, plain: PlainChanges) -> Changes:
+    def of(cls, plain: PlainChanges) -> ChangedKeys:
         keys, prefixes = plain
         return cls(array("q", sorted(keys)), dict(prefixes))
 
@@ -71,7 +71,7 @@ class Changes:
     def add_prefix(self, selector: bytes, version: int) -> None:
         self.prefixes[selector] = max(version, self.prefixes.get(selector, 0))
 
-    def update(self, other: Changes) -> None:
+    def update(self, other: ChangedKeys) -> None:
         if not self.keys:
             self.keys = other.keys[:]
         elif other.keys and other.keys != self.keys:
@@ -157,11 +157,11 @@ class Suspension:
     """
 
     baseline: Baseline
-    changed: Changes = field(default_factory=Changes)
+    changed: ChangedKeys = field(default_factory=ChangedKeys)
     hidden: list[tuple[array[int], array[float]]] = field(default_factory=list)
     is_refused: bool = False
 
-    def note(self, changes: Changes) -> None:
+    def note(self, changes: ChangedKeys) -> None:
         """Record more changed keys and deleted prefixes, whose entries must not be restored.
 
         Similar prefixes are merged if there are more than MAX_PREFIXES.
@@ -170,7 +170,7 @@ class Suspension:
         if len(self.changed.prefixes) > MAX_PREFIXES:
             self.changed.merge_prefixes()
 
-    def judge(self, missed: Changes | None, *, are_needed: bool) -> bool:
+    def judge(self, missed: ChangedKeys | None, *, are_needed: bool) -> bool:
         """Return whether to restore the rows. See `LedgerTable.judge_suspended`."""
         self.is_refused = missed is None
         if missed is None or not are_needed:
@@ -201,6 +201,9 @@ class Suspension:
         }
         keys = set(self.changed.keys)
         for leaf in leaves:
-            for at, (word, location, expires, _) in enumerate(zip(*leaf.columns, strict=True)):
-                if expires == UNCHECKED and fingerprint(word, location >> ADDRESS_BITS) not in keys:
+            for at, (key_hash, location, expires, _) in enumerate(zip(*leaf.columns, strict=True)):
+                if (
+                    expires == UNCHECKED
+                    and fingerprint(key_hash, location >> ADDRESS_BITS) not in keys
+                ):
                     yield leaf, at, expiries.get(location, UNCHECKED)

@@ -75,14 +75,14 @@ def band_in(worth: int) -> int:
     return band_of(_cost_in(worth), hits_in(worth))
 
 
-def gain_in(worth: int, word: int) -> float:
+def gain_in(worth: int, key_hash: int) -> float:
     """Return the eviction priority that an entry gets on each use, above the current baseline.
 
     Args:
         worth: The row's packed size, cost and hits.
-        word: The hash of its key, which serves as the random draw.
+        key_hash: The hash of its key, which serves as the random draw.
     """
-    return gain_of(_cost_in(worth), hits_in(worth), (word & _DRAW_MASK) / _DRAW_MASK)
+    return gain_of(_cost_in(worth), hits_in(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
 
 
 def _cost_in(worth: int) -> float:

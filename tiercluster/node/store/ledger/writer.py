@@ -39,6 +39,7 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.tier_index import COLD, GONE, HOT
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
@@ -47,7 +48,6 @@ from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
 from tiercluster.operations.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
@@ -92,7 +92,7 @@ class LedgerState(Enum):
     CAUGHT_UP = auto()  # not trusted, only because it has no header under the present map
 
 
-class Rules(NamedTuple):
+class WriterRules(NamedTuple):
     """How the writer of persistent entries behaves in one `LedgerState`.
 
     Attributes:
@@ -111,12 +111,12 @@ class Rules(NamedTuple):
     writes_header: bool
 
 
-RULES: Mapping[LedgerState, Rules] = {
-    LedgerState.VALID: Rules(is_trusted=True, takes_rows=True, writes_header=True),
-    LedgerState.FAILING: Rules(is_trusted=True, takes_rows=False, writes_header=True),
-    LedgerState.VOID: Rules(is_trusted=False, takes_rows=False, writes_header=False),
-    LedgerState.BEHIND: Rules(is_trusted=False, takes_rows=True, writes_header=False),
-    LedgerState.CAUGHT_UP: Rules(is_trusted=False, takes_rows=True, writes_header=True),
+RULES: Mapping[LedgerState, WriterRules] = {
+    LedgerState.VALID: WriterRules(is_trusted=True, takes_rows=True, writes_header=True),
+    LedgerState.FAILING: WriterRules(is_trusted=True, takes_rows=False, writes_header=True),
+    LedgerState.VOID: WriterRules(is_trusted=False, takes_rows=False, writes_header=False),
+    LedgerState.BEHIND: WriterRules(is_trusted=False, takes_rows=True, writes_header=False),
+    LedgerState.CAUGHT_UP: WriterRules(is_trusted=False, takes_rows=True, writes_header=True),
 }
 
 
@@ -183,8 +183,8 @@ class LedgerWriter(Job):
     def __post_init__(self) -> None:
         self._table = self._store.ledger_index
         self._budget = self._store.budget
-        self._homing = self._background.lane()
-        self._sweeping = self._background.lane()
+        self._homing = self._background.throttle()
+        self._sweeping = self._background.throttle()
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
@@ -270,7 +270,7 @@ class LedgerWriter(Job):
         return LedgerState.BEHIND if is_behind else LedgerState.CAUGHT_UP
 
     @property
-    def _rules(self) -> Rules:
+    def _rules(self) -> WriterRules:
         return RULES[self.state]
 
     @property
@@ -723,11 +723,13 @@ class LedgerWriter(Job):
         self.on_evicted(
             [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
         )
-        for id, word, _ in result.swept:
-            if table.removed(id, word)[0] > now:  # a check has confirmed it meanwhile
+        for id, key_hash, _ in result.swept:
+            if table.removed(id, key_hash)[0] > now:  # a check has confirmed it meanwhile
                 store.completeness.lose((id >> ROW_BITS,))
 
-    def _evicted(self, id: int, word: int, key: bytes, yielded: Container[int], now: float) -> Keys:
+    def _evicted(
+        self, id: int, key_hash: int, key: bytes, yielded: Container[int], now: float
+    ) -> Keys:
         """Handle a persistent entry that the ledger has evicted.
 
         A copy in the hot tier is evicted too, unless the disk is short of space, or the copy has
@@ -735,7 +737,7 @@ class LedgerWriter(Job):
 
         Args:
             id: The entry's row id.
-            word: The hash of its key.
+            key_hash: The hash of its key.
             key: Its key as read from the disk, which may be damaged.
             yielded: The ids of the entries held only for absent nodes, whose eviction is no loss.
             now: The monotonic time.
@@ -747,7 +749,7 @@ class LedgerWriter(Job):
         policy = self._store.hot.policy
         slot = id >> ROW_BITS
         worth = self._table.worths.get(id)
-        expires, copied = self._table.removed(id, word)
+        expires, copied = self._table.removed(id, key_hash)
         position = store.directory.positions[slot].get(copied, 0)
         if position and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
@@ -757,7 +759,7 @@ class LedgerWriter(Job):
         elif expires > now or position:
             store.directory.remove(copied, slot)
             store.note_evicted(1, now, (slot,))
-            is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot
+            is_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
             if is_intact and expires > now:
                 if not (id & MANIFEST_BIT or id in yielded):  # manifests: parts are tracked
                     store.missing.note_evicted(key, worth, expires, now)
@@ -789,7 +791,7 @@ class LedgerWriter(Job):
         self._fetch_at = now + PAUSE_S
         for key in [*islice(displaced, PORTION)]:
             hits = displaced.pop(key)
-            if self._store.place_of(key, slot_of(key), now) != GONE:
+            if self._store.tier_of(key, slot_of(key), now) != GONE:
                 displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
@@ -805,7 +807,7 @@ class LedgerWriter(Job):
                 continue
             if self._has_backlog:
                 self._homing.spend(work_of(len(outcome.value), entries=1), now)
-            if table.keep(outcome.record(key), slot, outcome.expires, outcome.place == HOT):
+            if table.keep(outcome.record(key), slot, outcome.expires, outcome.tier_index == HOT):
                 store.packed.forget(key, slot)
             table.note_hits(key, slot, hits)
         if not table.displaced:

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tiercluster.cluster.large.placement import Placement, takes_parts
+from tiercluster.cluster.large.placement import PartPlacement, takes_parts
 from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.rights import Right
@@ -28,11 +28,11 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Done
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import Loss
 
@@ -79,7 +79,7 @@ class PartFiles:
     def __post_init__(self) -> None:
         self._table = self._store.parts
         self._tier = self._store.tier_health.tiers[COLD]
-        self._placement: Placement | None = None
+        self._placement: PartPlacement | None = None
         self._list_at = 0.0
         self._is_syncing = False
         self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
@@ -91,9 +91,9 @@ class PartFiles:
     # --- what this node can do now ----------------------------------------------------------------
 
     @property
-    def placement(self) -> Placement:
+    def placement(self) -> PartPlacement:
         if self._placement is None or self._placement.map is not self._view.map:
-            self._placement = Placement(self._view.map)
+            self._placement = PartPlacement(self._view.map)
         return self._placement
 
     @property

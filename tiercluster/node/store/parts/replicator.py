@@ -25,7 +25,12 @@ from enum import Enum, auto
 from functools import partial
 from itertools import islice
 
-from tiercluster.cluster.large.placement import Placement, others_needed, slot_of_part, takes_parts
+from tiercluster.cluster.large.placement import (
+    PartPlacement,
+    others_needed,
+    slot_of_part,
+    takes_parts,
+)
 from tiercluster.cluster.large.tickets import Detours, IdleChannels, read_ticket
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -165,7 +170,7 @@ class Replicator:
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
-        self._lane = self._background.lane()
+        self._throttle = self._background.throttle()
         self._pass = _Pass()
         self._rests_until = 0.0  # the end of the pause that receivers of copies have asked for
         self._version = 0
@@ -309,7 +314,7 @@ class Replicator:
         self._mark_some()
         self._start_copies(now)
         is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
-        if is_copying or not self._task.is_idle or now < max(self._round_at, self._lane.due):
+        if is_copying or not self._task.is_idle or now < max(self._round_at, self._throttle.due):
             return
         table = self._table
         self._round_at = now + RETRY_S
@@ -326,7 +331,7 @@ class Replicator:
         self._deferred = {}
         batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
         if batch and self._view.incarnation and not self._view.map.is_stopped:
-            self._lane.spend(work_of(entries=len(batch)), now)
+            self._throttle.spend(work_of(entries=len(batch)), now)
             self._task.start(self._verify(list(batch)), now)
 
     def forget(self, held: HeldPart) -> None:
@@ -352,7 +357,7 @@ class Replicator:
 
     # --- verifying --------------------------------------------------------------------------------
 
-    def find(self, asked: Iterable[tuple[str, Part]], placement: Placement) -> Steps[States]:
+    def find(self, asked: Iterable[tuple[str, Part]], placement: PartPlacement) -> Steps[States]:
         """Ask members whether they have parts, and return the `PartState` by member and part.
 
         Only answers given under the placement's map count, and only while that is still this node's
@@ -418,7 +423,7 @@ class Replicator:
             self._pass.lacking_bytes += self._ordered_bytes
         self._start_copies(self._task.now)
 
-    def _decide(self, held: HeldPart, placement: Placement, states: States) -> None:
+    def _decide(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
         """Use the members' answers to mark a part as replicated, or to queue its copies."""
         table = self._table
         repair = self._repair_of(held)
@@ -441,7 +446,7 @@ class Replicator:
         elif not is_retry:
             table.unverified[held] = None
 
-    def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
+    def _to_ask(self, held: HeldPart, placement: PartPlacement, states: States) -> list[str]:
         """Return the members to ask whether they have a part: at first, those that should.
 
         If their answers (``states``) show too few copies of a costly or often-read value, the
@@ -455,16 +460,16 @@ class Replicator:
             return self._likely(part, placement)
         return targets
 
-    def _likely(self, part: Part, placement: Placement) -> list[str]:
+    def _likely(self, part: Part, placement: PartPlacement) -> list[str]:
         """Return the other members that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
         return [node for node in takers if node != self._view.node and node in placement.durable]
 
-    def _is_short(self, part: Part, placement: Placement, states: States) -> bool:
+    def _is_short(self, part: Part, placement: PartPlacement, states: States) -> bool:
         found = [states.get((node, part)) for node in self._likely(part, placement)]
         return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
 
-    def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
+    def _count_copies(self, held: HeldPart, placement: PartPlacement, states: States) -> None:
         """Record whether the part is under-replicated, unless a copy may be on its way."""
         part = held.part
         targets = self._targets(held, placement, states)
@@ -475,7 +480,7 @@ class Replicator:
         elif not is_new and said.isdisjoint((PartState.ARRIVING, PartState.BUSY)):
             self._table.note_copies(held, is_short=True)
 
-    def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
+    def _targets(self, held: HeldPart, placement: PartPlacement, states: States) -> list[str]:
         """Return the other members that should have a copy of this part.
 
         These are the members to which it is assigned, except those that are full or have no working
@@ -492,7 +497,7 @@ class Replicator:
         holders = [node for node in takers if node in placement.holders(part)]
         return holders or (takers[:1] if self._is_leaving else [])
 
-    def _order_copies(self, held: HeldPart, placement: Placement, states: States) -> bool:
+    def _order_copies(self, held: HeldPart, placement: PartPlacement, states: States) -> bool:
         """Queue transfers to the members that lack a part. Return True if no work remains."""
         part = held.part
         targets = self._targets(held, placement, states)
@@ -527,7 +532,7 @@ class Replicator:
                 self._to_copy[node, held] = last if is_last and insists else second
         return not lacking
 
-    def _is_surplus(self, part: Part, placement: Placement) -> bool:
+    def _is_surplus(self, part: Part, placement: PartPlacement) -> bool:
         """Return whether this node may delete a part because it is assigned to other nodes.
 
         It may not while it is out of sync with an owner, since it will get those slots back.
@@ -550,7 +555,7 @@ class Replicator:
                 copier.start(self._copy_all(copier), now)
 
     def _copy_all(self, task: Task) -> Steps[None]:
-        while self._to_copy and task.now >= max(self._lane.due, self._rests_until):
+        while self._to_copy and task.now >= max(self._throttle.due, self._rests_until):
             node, held = next(iter(self._to_copy))
             is_light = _is_small(held.part) and not self._background.has_clients(task.now)
             if not (is_light or task in self._copiers[:MAX_COPIES]):
@@ -560,11 +565,11 @@ class Replicator:
             state = yield from self._copy(task, node, held, evicts)
             if state == PartState.STORED:
                 self._background.copied.add(held.part.size_bytes, task.now)
-                self._lane.spend(work_of_part(held.part), task.now)
+                self._throttle.spend(work_of_part(held.part), task.now)
                 if self._is_leaving:
                     self._background.progress.advance(("part", node, held.part), 0)
             else:
-                self._lane.spend(FILE_S, task.now)
+                self._throttle.spend(FILE_S, task.now)
             is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
                 repair = self._repair_of(held)

@@ -114,7 +114,7 @@ class PartService(Job):
         self._table = table = store.parts
         self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
         self._background = background
-        self._lane = background.lane()  # for the copies that arrive
+        self._throttle = background.throttle()  # for the copies that arrive
         table.watch_removals(self.replicator.forget)
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
         self.extras = ExtraCopies(store, rule, lambda ids: self.room.tell_lacking(ids))
@@ -355,7 +355,7 @@ class PartService(Job):
         if is_extra:
             self._table.extra[held] = None
         work_s = work_of_part(part)
-        rest_ms = self._lane.spend_for_peer(work_s, now) if args.is_copy else 0
+        rest_ms = self._throttle.spend_for_peer(work_s, now) if args.is_copy else 0
         answer = self._transfer(args, held, body, sender, origin, now)
         return answer and _with_costs(answer, evicted, rest_ms)
 

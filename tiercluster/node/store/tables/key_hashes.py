@@ -1,8 +1,8 @@
 """The hashes by which the index knows a key, and by which all nodes walk keys in the same order.
 
-    word:     hash of the namespace (39 bits) | hash of the key (24)
+    key hash: hash of the namespace (39 bits) | hash of the key (24)
     check:    24 more bits of the key's hash
-    position: slot | word
+    position: slot | key hash
 
 They are short, so they are keyed with a secret of the cluster. Otherwise a client could search for
 a name or a key that shares the index entries of another's. See docs/design/storage.md#the-index.
@@ -19,9 +19,9 @@ from xxhash import xxh3_64_intdigest
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key
 
-WORD_BITS = 63
+KEY_HASH_BITS = 63
 TAG_BITS = 24
-ALL_WORDS = range(1 << WORD_BITS)
+ALL_KEY_HASHES = range(1 << KEY_HASH_BITS)
 MAX_NAMESPACES = 1024  # whose hashes are remembered
 
 # All namespaces have entries in these, which the index cannot tell apart.
@@ -46,30 +46,30 @@ class KeyHashes:
         self.secret = secret
         self._of_namespace = lru_cache(MAX_NAMESPACES)(partial(_of_namespace, secret))
 
-    def word_and_check(self, key: bytes) -> tuple[int, int]:
+    def hash_and_check(self, key: bytes) -> tuple[int, int]:
         """Return the hash by which the index sorts the key, and 24 more bits to tell keys apart."""
-        first_word, hash_key = self._of_namespace(key[: 1 + key[0]])
+        first_hash, hash_key = self._of_namespace(key[: 1 + key[0]])
         hashed = hash_key(key)
-        return first_word | hashed >> _TAG_SHIFT, hashed & _TAG_MASK
+        return first_hash | hashed >> _TAG_SHIFT, hashed & _TAG_MASK
 
-    def word_of(self, key: bytes) -> int:
-        return self.word_and_check(key)[0]
+    def hash_of(self, key: bytes) -> int:
+        return self.hash_and_check(key)[0]
 
     def fingerprint_of(self, key: bytes) -> int:
-        return fingerprint(*self.word_and_check(key))
+        return fingerprint(*self.hash_and_check(key))
 
     def position_of(self, key: bytes) -> int:
         """Return the key's position in the order of scans: by slot, and then by hash."""
-        return slot_of(key) << WORD_BITS | self.word_of(key)
+        return slot_of(key) << KEY_HASH_BITS | self.hash_of(key)
 
     def namespace_hash(self, key: bytes) -> int:
         """Return the hash of the key's namespace: the high bits of the key's hash in the index."""
         return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
 
-    def words_of(self, prefix: bytes) -> range:
+    def hash_range_of(self, prefix: bytes) -> range:
         """Return the range of key hashes in the prefix's namespace; all for an empty prefix."""
         if not prefix:
-            return ALL_WORDS
+            return ALL_KEY_HASHES
         first = self.namespace_hash(prefix) << TAG_BITS
         return range(first, first + _TAG_MASK + 1)
 
@@ -79,9 +79,9 @@ def namespace_of(prefix: bytes) -> bytes:
     return prefix and prefix[: 1 + prefix[0]]
 
 
-def fingerprint(word: int, check: int) -> int:
-    """Combine a key's sort hash (``word``) and its extra hash bits into one 63-bit number."""
-    return word ^ (check << TAG_BITS)
+def fingerprint(key_hash: int, check: int) -> int:
+    """Combine a key's hash and its extra hash bits into one 63-bit number."""
+    return key_hash ^ (check << TAG_BITS)
 
 
 def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
@@ -91,9 +91,9 @@ def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], 
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
 
     strong = keyed if secret else xxh3_64_intdigest
-    first_word = strong(prefix) >> TAG_BITS + 1 << TAG_BITS
+    first_hash = strong(prefix) >> TAG_BITS + 1 << TAG_BITS
     # XXH3 is much faster, but cursors may reveal its seed. So applications must not share one.
     if prefix in SHARED or not secret:
-        return first_word, strong
+        return first_hash, strong
     seed = strong(prefix + b"seed")
-    return first_word, lambda key: xxh3_64_intdigest(key, seed)
+    return first_hash, lambda key: xxh3_64_intdigest(key, seed)

@@ -37,8 +37,8 @@ class LogTable:
     Attributes:
         first: The serial of the first block here. Evicted blocks are removed in batches.
         oldest: The first serial that the store has not evicted; at least ``first``.
-        hand: The next block to scan for entries to save from eviction (`SecondChance`); between
-            ``oldest`` and `end`.
+        clock_hand: The next block to scan for entries to save from eviction (`SecondChance`);
+            between ``oldest`` and `end`.
         ahead_bytes: The size of the blocks from the hand on.
         count: The number of live entries.
         has_leftovers: Whether the store may still have blocks from before `clear`.
@@ -53,7 +53,7 @@ class LogTable:
         self._budget = budget
         self.first = 1
         self.oldest = 1
-        self.hand = 1
+        self.clock_hand = 1
         self.ahead_bytes = 0
         self.count = 0
         self.has_leftovers = False
@@ -207,14 +207,16 @@ class LogTable:
 
     def pass_to(self, serial: int) -> None:
         """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
-        if serial > self.hand:
-            self.ahead_bytes -= sum(self.stored[self.hand - self.first : serial - self.first])
-            self.hand = serial
+        if serial > self.clock_hand:
+            self.ahead_bytes -= sum(self.stored[self.clock_hand - self.first : serial - self.first])
+            self.clock_hand = serial
 
     def rewind(self) -> None:
         """Move the clock hand back to the oldest block, so that all blocks are examined again."""
-        self.ahead_bytes += sum(self.stored[self.oldest - self.first : self.hand - self.first])
-        self.hand = self.oldest
+        self.ahead_bytes += sum(
+            self.stored[self.oldest - self.first : self.clock_hand - self.first]
+        )
+        self.clock_hand = self.oldest
 
     def evict(self, oldest: int) -> int:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
@@ -241,7 +243,7 @@ class LogTable:
     def clear(self) -> None:
         """Forget all blocks, because the store was emptied or is no longer trusted."""
         self.has_leftovers |= self.oldest < self.end
-        self.oldest = self.hand = self.end
+        self.oldest = self.clock_hand = self.end
         self._trim(with_columns=True)
         self.ahead_bytes = 0
         self.count = 0
@@ -255,7 +257,7 @@ class LogTable:
         """Return the counters to save for a restart, in the order of the stored format."""
         budget = self._budget
         sizes = budget.log_bytes, budget.live_log_bytes, self.ahead_bytes
-        serials = self.first, self.oldest, self.hand
+        serials = self.first, self.oldest, self.clock_hand
         return [*sizes, budget.longest_write_bytes, self._segments, self.count, *serials]
 
     def restore(self, figures: Sequence[Any], columns: Iterable[tuple[str, array[int]]]) -> None:
@@ -264,7 +266,7 @@ class LogTable:
             setattr(self, name, column)
         size_bytes, live_bytes, self.ahead_bytes, longest_bytes, segments, self.count = figures[:6]
         self._budget.reset_log(size_bytes, live_bytes, longest_bytes)
-        self.first, self.oldest, self.hand = figures[6:]
+        self.first, self.oldest, self.clock_hand = figures[6:]
         self._set_segments(segments)
 
     # --- a full log -------------------------------------------------------------------------------
@@ -314,12 +316,12 @@ class LogTable:
         return budget.live_log_bytes >= most or budget.log_bytes > room
 
     @property
-    def waits_for_hand(self) -> bool:
+    def waits_for_clock_hand(self) -> bool:
         """Whether writes must wait until the oldest blocks' live entries have been rewritten.
 
         A write would otherwise evict entries for which the disk has room.
         """
-        return self.hand < self.end and self.due_bytes > 0 and not self.is_crowded
+        return self.clock_hand < self.end and self.due_bytes > 0 and not self.is_crowded
 
 
 def _segment_bytes(room_bytes: int) -> int:

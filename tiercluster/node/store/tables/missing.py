@@ -22,7 +22,7 @@ from tiercluster.operations.parts import Part
 from tiercluster.operations.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
-from .key_hashes import ALL_WORDS, TAG_BITS, KeyHashes
+from .key_hashes import ALL_KEY_HASHES, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
@@ -80,9 +80,9 @@ class Missing:
 
     # --- rows that cannot be read -----------------------------------------------------------------
 
-    def note_row(self, slot: int, word: int, worth: int, expires: float, cause: Loss) -> None:
+    def note_row(self, slot: int, key_hash: int, worth: int, expires: float, cause: Loss) -> None:
         if is_valuable(band_in(worth)):
-            self.slots[slot].single[word] = cause, expires
+            self.slots[slot].single[key_hash] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
         """Record all entries of a discarded ledger as missing.
@@ -95,7 +95,7 @@ class Missing:
     def note_changed(self, key: bytes, slot: int) -> None:
         """Stop counting a persistent entry as lost, as it was written, deleted or fetched again."""
         if rows := self.slots.get(slot):
-            rows.single.pop(self._hashes.word_of(key), None)
+            rows.single.pop(self._hashes.hash_of(key), None)
             for index, worths in rows.ledgers:
                 if found := index.find(key, slot):
                     worths.remove(slot << ROW_BITS | found[0])
@@ -120,18 +120,18 @@ class Missing:
         The second result is the number of records examined, by which the caller paces its work.
         """
         rows = self.slots[slot]
-        found = [(cause, word, expires) for word, (cause, expires) in rows.single.items()]
+        found = [(cause, key_hash, expires) for key_hash, (cause, expires) in rows.single.items()]
         searched = len(found)
         for index, worths in rows.ledgers:
-            for word, number, expires in index.entries(slot, ALL_WORDS):
+            for key_hash, number, expires in index.entries(slot, ALL_KEY_HASHES):
                 searched += 1
                 worth = worths.get(slot << ROW_BITS | number)
                 if worth and is_valuable(band_in(worth)):
-                    found.append((Loss.GIVEN_UP, word, expires))
+                    found.append((Loss.GIVEN_UP, key_hash, expires))
         causes = [
             cause
-            for cause, word, expires in found
-            if expires > now and word >> TAG_BITS not in rows.cleared
+            for cause, key_hash, expires in found
+            if expires > now and key_hash >> TAG_BITS not in rows.cleared
         ]
         return Counter(causes), searched
 

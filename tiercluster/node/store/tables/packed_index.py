@@ -26,7 +26,7 @@ from tiercluster.node.common.blocks import MAX_ENTRIES
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 
-from .key_hashes import ALL_WORDS, KeyHashes
+from .key_hashes import ALL_KEY_HASHES, KeyHashes
 
 ADDRESS_BITS = 40
 INDEX_ENTRY_BYTES = 27  # includes the arrays' spare capacity
@@ -55,20 +55,20 @@ class Leaf:
 
     first: int = 0
     earliest: float = math.inf
-    words: array[int] = field(default_factory=lambda: array("Q"))
+    key_hashes: array[int] = field(default_factory=lambda: array("Q"))
     locations: array[int] = field(default_factory=lambda: array("Q"))
     expiries: array[float] = field(default_factory=lambda: array("d"))
     sizes: array[int] = field(default_factory=lambda: array("B"))
 
     @property
     def columns(self) -> tuple[array[Any], ...]:
-        return self.words, self.locations, self.expiries, self.sizes
+        return self.key_hashes, self.locations, self.expiries, self.sizes
 
     def cut(self, start: int, stop: int) -> Leaf:
         """Remove these index entries, and return them."""
         span = slice(start, stop)
-        columns = self.words[span], self.locations[span], self.expiries[span], self.sizes[span]
-        del self.words[span], self.locations[span], self.expiries[span], self.sizes[span]
+        columns = self.key_hashes[span], self.locations[span], self.expiries[span], self.sizes[span]
+        del self.key_hashes[span], self.locations[span], self.expiries[span], self.sizes[span]
         return Leaf(columns[0][0], self.earliest, *columns)
 
     def shrink(self) -> None:
@@ -82,12 +82,12 @@ class Picked(NamedTuple):
     """The index entries that a search has picked from one leaf.
 
     Attributes:
-        first_word: The key hash of the first index entry that was searched.
+        first_hash: The key hash of the first index entry that was searched.
         searched: How many index entries were searched.
         entries: The key hash, address and expiry of each that was picked.
     """
 
-    first_word: int
+    first_hash: int
     searched: int
     entries: Iterator[tuple[int, int, float]]
 
@@ -127,15 +127,17 @@ class PackedIndex:
         Returns:
             The leaf, the position in it, the key's two hashes, and whether the index entry exists.
         """
-        word, check = self._hashes.word_and_check(key)
-        leaf = leaves[bisect_right(leaves, word, key=_first) - 1] if len(leaves) > 1 else leaves[0]
-        words = leaf.words
-        at = bisect_left(words, word)
-        while at < len(words) and words[at] == word:
+        key_hash, check = self._hashes.hash_and_check(key)
+        leaf = (
+            leaves[bisect_right(leaves, key_hash, key=_first) - 1] if len(leaves) > 1 else leaves[0]
+        )
+        key_hashes = leaf.key_hashes
+        at = bisect_left(key_hashes, key_hash)
+        while at < len(key_hashes) and key_hashes[at] == key_hash:
             if leaf.locations[at] >> ADDRESS_BITS == check:
-                return leaf, at, word, check, True
+                return leaf, at, key_hash, check, True
             at += 1
-        return leaf, at, word, check, False
+        return leaf, at, key_hash, check, False
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
         """Return the address and the expiry of the key's entry, or None if it is not indexed."""
@@ -148,7 +150,7 @@ class PackedIndex:
     def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
         """Add the key's index entry, or change its address and its expiry."""
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
-        leaf, at, word, check, is_there = self._search(leaves, key)
+        leaf, at, key_hash, check, is_there = self._search(leaves, key)
         location = check << ADDRESS_BITS | address & _ADDRESS_MASK
         expires = expires - self.shift_s
         leaf.earliest = min(leaf.earliest, expires)
@@ -156,45 +158,47 @@ class PackedIndex:
             leaf.locations[at] = location
             leaf.expiries[at] = expires
             return
-        leaf.words.insert(at, word)
+        leaf.key_hashes.insert(at, key_hash)
         leaf.locations.insert(at, location)
         leaf.expiries.insert(at, expires)
         leaf.sizes.insert(at, size_of(size_bytes))
         self.count += 1
-        size = len(leaf.words)
-        if size > MAX_LEAF_ENTRIES and (middle := bisect_left(leaf.words, leaf.words[size // 2])):
-            leaves.insert(bisect_right(leaves, word, key=_first), leaf.cut(middle, size))
+        size = len(leaf.key_hashes)
+        if size > MAX_LEAF_ENTRIES and (
+            middle := bisect_left(leaf.key_hashes, leaf.key_hashes[size // 2])
+        ):
+            leaves.insert(bisect_right(leaves, key_hash, key=_first), leaf.cut(middle, size))
 
     def remove(self, key: bytes, slot: int) -> int:
         """Remove the key's index entry and return its address; 0 if there is none."""
         if leaves := self.leaves.get(slot):
             leaf, at, _, _, is_there = self._search(leaves, key)
             if is_there:
-                del leaf.words[at], leaf.expiries[at], leaf.sizes[at]
+                del leaf.key_hashes[at], leaf.expiries[at], leaf.sizes[at]
                 self.count -= 1
                 return self.address(leaf.locations.pop(at))
         return 0
 
-    def pop(self, slot: int, word: int, address: int) -> float:
+    def pop(self, slot: int, key_hash: int, address: int) -> float:
         """Remove the entry at this address and return its expiry; UNCHECKED if there is none."""
-        for leaf, start, stop in self._spans(slot, range(word, word + 1)):
+        for leaf, start, stop in self._spans(slot, range(key_hash, key_hash + 1)):
             for at in range(start, stop):
                 if self.address(leaf.locations[at]) == address:
                     self.count -= 1
                     return leaf.cut(at, at + 1).expiries[0] + self.shift_s
         return UNCHECKED
 
-    def entry_at(self, slot: int, address: int, words: range) -> tuple[Leaf, int] | None:
+    def entry_at(self, slot: int, address: int, key_hashes: range) -> tuple[Leaf, int] | None:
         """Return the leaf and position of the entry at this address; None if hidden or absent."""
-        for leaf, start, stop in self._spans(slot, words):
+        for leaf, start, stop in self._spans(slot, key_hashes):
             for at, location in enumerate(leaf.locations[start:stop], start):
                 if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
                     return leaf, at
         return None
 
-    def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+    def hide(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
         """Hide the entry with this address. Return False if it was hidden already, or absent."""
-        if found := self.entry_at(slot, address, words):
+        if found := self.entry_at(slot, address, key_hashes):
             leaf, at = found
             leaf.earliest = leaf.expiries[at] = UNCHECKED
         return found is not None
@@ -203,7 +207,7 @@ class PackedIndex:
         """Take over the index of an earlier process. Other slots may follow by `load`."""
         self.shift_s = shift_s
         self.leaves.update(leaves)
-        self.count += sum(len(leaf.words) for of_slot in leaves.values() for leaf in of_slot)
+        self.count += sum(len(leaf.key_hashes) for of_slot in leaves.values() for leaf in of_slot)
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
         """Load the index of a slot that is still empty, from serialized, sorted arrays."""
@@ -213,46 +217,56 @@ class PackedIndex:
         later = list[Leaf]()
         for column, data in zip(first.columns, columns, strict=True):
             column.frombytes(data)
-        words = first.words
-        self.count += len(words)
-        while len(words) > MAX_LEAF_ENTRIES and (
-            start := bisect_left(words, words[-MAX_LEAF_ENTRIES // 2])
+        key_hashes = first.key_hashes
+        self.count += len(key_hashes)
+        while len(key_hashes) > MAX_LEAF_ENTRIES and (
+            start := bisect_left(key_hashes, key_hashes[-MAX_LEAF_ENTRIES // 2])
         ):
-            later.append(first.cut(start, len(words)))
+            later.append(first.cut(start, len(key_hashes)))
         self.leaves[slot] = [first, *reversed(later)]
 
-    def _spans(self, slot: int, words: range) -> Iterator[tuple[Leaf, int, int]]:
+    def _spans(self, slot: int, key_hashes: range) -> Iterator[tuple[Leaf, int, int]]:
         leaves = self.leaves.get(slot, [])
-        first = max(0, bisect_right(leaves, words.start, key=_first) - 1)
-        for leaf in leaves[first : bisect_left(leaves, words.stop, key=_first)]:
-            start = bisect_left(leaf.words, words.start)
-            stop = bisect_left(leaf.words, words.stop)
+        first = max(0, bisect_right(leaves, key_hashes.start, key=_first) - 1)
+        for leaf in leaves[first : bisect_left(leaves, key_hashes.stop, key=_first)]:
+            start = bisect_left(leaf.key_hashes, key_hashes.start)
+            stop = bisect_left(leaf.key_hashes, key_hashes.stop)
             if start < stop:
                 yield leaf, start, stop
 
-    def entries(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
+    def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float]]:
         """Yield key hash, address and expiry for a range of hashes. The index must not change."""
-        for leaf, start, stop in self._spans(slot, words):
+        for leaf, start, stop in self._spans(slot, key_hashes):
             for at in range(start, stop):
                 address = self.address(leaf.locations[at])
-                yield leaf.words[at], address, leaf.expiries[at] + self.shift_s
+                yield leaf.key_hashes[at], address, leaf.expiries[at] + self.shift_s
 
-    def pick(self, slot: int, words: range, address_bit: int, namespace: range) -> Iterator[Picked]:
+    def pick(
+        self, slot: int, key_hashes: range, address_bit: int, namespace: range
+    ) -> Iterator[Picked]:
         """Search a range of key hashes, a leaf at a time. The index must not change meanwhile.
 
         An index entry is picked if its address has ``address_bit`` set, or its key hash is in
         ``namespace``. Passing over the others costs far less than with `entries`.
         """
-        for leaf, start, stop in self._spans(slot, words):
+        for leaf, start, stop in self._spans(slot, key_hashes):
             locations = enumerate(leaf.locations[start:stop], start)
             positions = {at for at, location in locations if location & address_bit}
-            first = bisect_left(leaf.words, namespace.start, start, stop)
-            positions.update(range(first, bisect_left(leaf.words, namespace.stop, first, stop)))
-            yield Picked(leaf.words[start], stop - start, self._entries_at(leaf, sorted(positions)))
+            first = bisect_left(leaf.key_hashes, namespace.start, start, stop)
+            positions.update(
+                range(first, bisect_left(leaf.key_hashes, namespace.stop, first, stop))
+            )
+            yield Picked(
+                leaf.key_hashes[start], stop - start, self._entries_at(leaf, sorted(positions))
+            )
 
     def _entries_at(self, leaf: Leaf, positions: list[int]) -> Iterator[tuple[int, int, float]]:
         for at in positions:
-            yield leaf.words[at], self.address(leaf.locations[at]), leaf.expiries[at] + self.shift_s
+            yield (
+                leaf.key_hashes[at],
+                self.address(leaf.locations[at]),
+                leaf.expiries[at] + self.shift_s,
+            )
 
     def unexpired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
@@ -270,12 +284,13 @@ class PackedIndex:
     def _expiring(
         self, leaf: Leaf, ranges: Sequence[range], after: float, until: float
     ) -> list[tuple[int, int, int]]:
-        words = leaf.words
+        key_hashes = leaf.key_hashes
         return [
-            (self.address(leaf.locations[at]), words[at], leaf.sizes[at])
+            (self.address(leaf.locations[at]), key_hashes[at], leaf.sizes[at])
             for span in ranges
-            if (start := bisect_left(words, span.start)) < len(words) and words[start] < span.stop
-            for at in range(start, bisect_left(words, span.stop))
+            if (start := bisect_left(key_hashes, span.start)) < len(key_hashes)
+            and key_hashes[start] < span.stop
+            for at in range(start, bisect_left(key_hashes, span.stop))
             if after < leaf.expiries[at] <= until
         ]
 
@@ -283,33 +298,33 @@ class PackedIndex:
         """Hide the slot's entries as possibly outdated, by setting their expiry to UNCHECKED."""
         for leaf in self.leaves.get(slot, ()):
             leaf.earliest = UNCHECKED
-            leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.words)
+            leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.key_hashes)
 
     def unchecked(self, slot: int) -> list[tuple[int, int]]:
         """Return the key hash and the address of each hidden index entry of the slot."""
         return [
-            (word, self.address(location))
+            (key_hash, self.address(location))
             for leaf in self.leaves.get(slot, ())
             if UNCHECKED in leaf.expiries
-            for word, location, expires, _ in zip(*leaf.columns, strict=True)
+            for key_hash, location, expires, _ in zip(*leaf.columns, strict=True)
             if expires == UNCHECKED
         ]
 
-    def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
+    def confirm(self, slot: int, key_hashes: range, expiries: Mapping[int, float]) -> None:
         """Unhide entries in this range of key hashes, by setting the expiries given by address."""
-        for leaf, start, stop in self._spans(slot, words):
+        for leaf, start, stop in self._spans(slot, key_hashes):
             for at in range(start, stop):
                 if (expires := expiries.get(self.address(leaf.locations[at]))) is not None:
                     leaf.expiries[at] = expires - self.shift_s
                     leaf.earliest = min(leaf.earliest, leaf.expiries[at])
 
-    def cut(self, slot: int, words: range) -> list[Leaf]:
+    def cut(self, slot: int, key_hashes: range) -> list[Leaf]:
         """Remove the index entries in this range at once, and return them."""
-        if words == ALL_WORDS:
+        if key_hashes == ALL_KEY_HASHES:
             gone = self.leaves.pop(slot, [])
         else:
-            gone = [leaf.cut(start, stop) for leaf, start, stop in self._spans(slot, words)]
-        self.count -= sum([len(leaf.words) for leaf in gone])
+            gone = [leaf.cut(start, stop) for leaf, start, stop in self._spans(slot, key_hashes)]
+        self.count -= sum([len(leaf.key_hashes) for leaf in gone])
         return gone
 
     def prune(
@@ -343,9 +358,9 @@ class PackedIndex:
         ]
         addresses = [self.address(leaf.locations[at]) for at in gone]
         for at in reversed(gone):
-            del leaf.words[at], leaf.locations[at], leaf.expiries[at], leaf.sizes[at]
+            del leaf.key_hashes[at], leaf.locations[at], leaf.expiries[at], leaf.sizes[at]
         self.count -= len(gone)
         leaf.earliest = min(leaf.expiries, default=math.inf)
-        if leaf.first and not leaf.words:
+        if leaf.first and not leaf.key_hashes:
             self.leaves[slot].remove(leaf)
         return addresses

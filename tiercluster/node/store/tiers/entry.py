@@ -1,10 +1,9 @@
-"""An entry of the hot tier, and the places where entries can be."""
+"""An entry of the hot tier, and the special values of its expiry."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Place
 from tiercluster.node.common.blocks import Record
 
 # Memory that an entry takes in addition to its key and value, as tracemalloc measures it over 200 k
@@ -12,13 +11,6 @@ from tiercluster.node.common.blocks import Record
 OVERHEAD_BYTES = 270
 NEVER = float("inf")
 UNCHECKED = -NEVER  # in place of the expiry of an entry that may have changed during a gap
-
-HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
-GONE = -1  # the place of an entry that is in no tier
-EXPECTED = -2  # in `Completeness`: the entries that another holder has announced
-# In a replica's answer: an earlier owner's write that the present one may never have seen.
-# A replica reads only its own tiers, so the number of REMOTE is free there.
-DIVERGENT = REMOTE
 
 
 class Entry(NamedTuple):

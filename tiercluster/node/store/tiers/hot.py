@@ -146,9 +146,9 @@ class CrowdedSlot(dict[bytes, int]):
     Change this dict only by assignment and `pop`.
     """
 
-    def __init__(self, positions: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
+    def __init__(self, positions: dict[bytes, int], hash_of: Callable[[bytes], int]) -> None:
         super().__init__(positions)
-        self._word_of = word_of
+        self._hash_of = hash_of
         # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
         self._buckets: list[dict[bytes, None]] = []
         self._firsts: list[int] = []  # the word at which each bucket begins
@@ -166,15 +166,15 @@ class CrowdedSlot(dict[bytes, int]):
 
     def pop(self, key: bytes, *default: Any) -> Any:
         if self._buckets:
-            self._buckets[self._index(self._word_of(key))].pop(key, None)
+            self._buckets[self._index(self._hash_of(key))].pop(key, None)
         return super().pop(key, *default)
 
-    def bucket(self, words: range) -> tuple[Collection[bytes], range]:
+    def bucket(self, key_hashes: range) -> tuple[Collection[bytes], range]:
         """Find the bucket in which a range of key hashes begins.
 
         Returns:
-            The bucket's keys, and the part of ``words`` that it covers. Both are empty while the
-            buckets are still being built; then call again.
+            The bucket's keys, and the part of ``key_hashes`` that it covers. Both are empty while
+            the buckets are still being built; then call again.
         """
         self._is_used = True
         if not self._buckets:
@@ -185,10 +185,10 @@ class CrowdedSlot(dict[bytes, int]):
             hashed = 0
             while self._undealt and hashed < DEALT_KEYS:
                 hashed += self._deal(key) if (key := self._undealt.pop()) in self else 1
-            return (), words[:0]
-        at = self._index(words.start)
-        stop = min([words.stop, *self._firsts[at + 1 : at + 2]])
-        return self._buckets[at], range(words.start, stop)
+            return (), key_hashes[:0]
+        at = self._index(key_hashes.start)
+        stop = min([key_hashes.stop, *self._firsts[at + 1 : at + 2]])
+        return self._buckets[at], range(key_hashes.start, stop)
 
     def tidy(self, now: float) -> None:
         if self._is_used:
@@ -199,26 +199,26 @@ class CrowdedSlot(dict[bytes, int]):
             self._firsts = []
             self._undealt = []
 
-    def _index(self, word: int) -> int:
-        return bisect_right(self._firsts, word) - 1
+    def _index(self, key_hash: int) -> int:
+        return bisect_right(self._firsts, key_hash) - 1
 
     def _deal(self, key: bytes) -> int:
         """Add a key to its bucket, and split that if full. Return how many keys were hashed."""
-        at = self._index(self._word_of(key))
+        at = self._index(self._hash_of(key))
         bucket = self._buckets[at]
         bucket[key] = None
         if len(bucket) <= BUCKET_KEYS:
             return 1
-        words = dict(zip(bucket, map(self._word_of, bucket), strict=True))
-        middle = sorted(words.values())[len(words) // 2]
-        if lower := {key: None for key, word in words.items() if word < middle}:
+        key_hashes = dict(zip(bucket, map(self._hash_of, bucket), strict=True))
+        middle = sorted(key_hashes.values())[len(key_hashes) // 2]
+        if lower := {key: None for key, key_hash in key_hashes.items() if key_hash < middle}:
             self._buckets[at : at + 1] = lower, {key: None for key in bucket if key not in lower}
             self._firsts.insert(at + 1, middle)
-        return len(words)
+        return len(key_hashes)
 
 
 def tidy_crowded(
-    by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
+    by_slot: list[dict[bytes, int]], hash_of: Callable[[bytes], int], now: float
 ) -> None:
     """Prepare slots with very many keys for scans, and free scan buckets no longer in use.
 
@@ -231,18 +231,19 @@ def tidy_crowded(
         if type(positions) is CrowdedSlot:
             positions.tidy(now)
         elif len(positions) > CROWDED_KEYS:
-            by_slot[slot] = CrowdedSlot(positions, word_of)
+            by_slot[slot] = CrowdedSlot(positions, hash_of)
 
 
 def bucket_of(
-    by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
+    by_slot: list[dict[bytes, int]], slot: int, key_hashes: range, hash_of: Callable[[bytes], int]
 ) -> tuple[Collection[bytes], range]:
     """Return the next hot keys to scan in a slot, and the range of key hashes that they cover.
 
-    These are all keys and all of ``words``, unless the slot is crowded: see `CrowdedSlot.bucket`.
+    These are all keys and all of ``key_hashes``, unless the slot is crowded: see
+    `CrowdedSlot.bucket`.
     """
     if len(positions := by_slot[slot]) <= CROWDED_KEYS:
-        return positions, words
+        return positions, key_hashes
     if not isinstance(positions, CrowdedSlot):
-        positions = by_slot[slot] = CrowdedSlot(positions, word_of)
-    return positions.bucket(words)
+        positions = by_slot[slot] = CrowdedSlot(positions, hash_of)
+    return positions.bucket(key_hashes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, front_bytes, record_at
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, preamble_bytes, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
 
@@ -152,7 +152,7 @@ class Blocks:
         plain = self._packer.unpack(data, heads)
         if isinstance(plain, Failure):
             return plain
-        if not (heads and front_bytes(data)):
+        if not (heads and preamble_bytes(data)):
             self._last_read = number
             self._last_plain = plain
         return record_at(plain, ordinal)

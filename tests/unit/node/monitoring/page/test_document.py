@@ -12,7 +12,7 @@ from tests.chaos.fuzz.seeds import view
 from tests.integration.cli.staged import of_machines, status_from
 from tiercluster.node.monitoring.health.findings import FindingKind
 from tiercluster.node.monitoring.page.document import Changes, snapshot
-from tiercluster.node.monitoring.page.turns import Turns
+from tiercluster.node.monitoring.page.round_robin import RoundRobin
 from tiercluster.tiermap import Event
 
 EVENTS = tuple(
@@ -77,7 +77,7 @@ def test_a_node_tells_how_many_slots_lack_copies_and_why() -> None:
 
 
 def test_members_of_a_large_cluster_take_turns_and_are_silent_only_once_they_were_asked() -> None:
-    cluster, turns = of_machines(3, 3), Turns("n1", most=3)
+    cluster, turns = of_machines(3, 3), RoundRobin("n1", most=3)
     own = replace(VIEW, map=cluster.map)
     for silent in ([], ["n2.2"], ["n2.2"], ["n2.2"]):
         asked = turns.due(cluster.map)

@@ -155,7 +155,7 @@ def test_writers_wait_for_the_disk_of_a_replica_and_are_then_refused(
 def test_a_replica_with_too_many_marks_slows_prefix_deletes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tiering, "MAX_MARKS", 2)
+    monkeypatch.setattr(tiering, "MAX_TOMBSTONES", 2)
     cluster, _ = backfilled()
     cluster["n2"].holds_cold = True
     statuses = [cluster.ask("n1", DeletePrefix(key(f"p{n}"), 0))[0] for n in range(5)]

@@ -22,12 +22,12 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common import tasks
 from tiercluster.node.common.effects import ToPeer
+from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.peers.replication import backfill, intake, reconciler
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
 from tiercluster.node.store.ledger.worths import hits_in
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
-from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.tiermap import AdminState, Health, NodeState, Tier
 from tiercluster.values.serialization import PERSISTENT
 
@@ -36,7 +36,7 @@ from .persistent_values import HOUR, SECOND, SIZE, named, total, write
 
 def copies(cluster: Cluster, name: bytes) -> int:
     stores = (cluster[node].shard.store for node in cluster.holders(name))
-    return sum(store.place_of(name, slot_of(name), cluster.now) != GONE for store in stores)
+    return sum(store.tier_of(name, slot_of(name), cluster.now) != GONE for store in stores)
 
 
 def lacking(cluster: Cluster) -> int:

@@ -10,7 +10,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Departure
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS, ChangeLog, SlotLog
-from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, Changes, Suspension
+from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, ChangedKeys, Suspension
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.values.keys import namespaced_key
 
@@ -47,7 +47,7 @@ def test_prefixes_of_too_many_namespaces_cost_only_the_oldest_interval() -> None
     log.began = 3
     logs.note_prefix(key("more"), [0], 6)
     assert not covers(log, 1)
-    assert log.missed_by("n2", Baseline(2)) == Changes(prefixes={key("more"): 6})
+    assert log.missed_by("n2", Baseline(2)) == ChangedKeys(prefixes={key("more"): 6})
 
 
 def test_too_many_departures_cost_only_the_oldest() -> None:
@@ -81,7 +81,7 @@ def test_too_many_prefixes_are_merged_and_spare_other_keys() -> None:
     deleted = [key("result:a"), *(key(f"user:{number}:") for number in range(9 * MAX_PREFIXES))]
     for prefix in deleted:
         logs.note_prefix(prefix, [0], 5)
-        suspension.note(Changes(prefixes={prefix: 5}))
+        suspension.note(ChangedKeys(prefixes={prefix: 5}))
     for changes in log.missed_by("n2", Baseline(1)), suspension.changed:
         assert changes is not None
         assert len(changes.prefixes) <= MAX_PREFIXES

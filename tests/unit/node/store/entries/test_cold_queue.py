@@ -23,11 +23,11 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import ENVELOPE, claim_placeholder

@@ -90,4 +90,7 @@ def test_the_tables_of_keys_that_have_left_become_small() -> None:
         del store.directory.positions[5][one]
     list(defragment(store))
     (leaf,) = store.packed.index.leaves[5]
-    assert max(map(sys.getsizeof, (store.directory.positions[5], leaf.words, leaf.expiries))) < 300
+    assert (
+        max(map(sys.getsizeof, (store.directory.positions[5], leaf.key_hashes, leaf.expiries)))
+        < 300
+    )

@@ -11,7 +11,13 @@ from tests.harness.memory_parts import PIECE, Nodes, make, three, value
 from tests.unit.node.shard_world import World, key, settings
 from tiercluster.cluster.protocol.messages import Peek, Scan
 from tiercluster.node.cold.log import HEADER, BlockLog, path_of
-from tiercluster.node.common.blocks import MAX_FRONT_BYTES, Packer, Record, front_for, record_of
+from tiercluster.node.common.blocks import (
+    MAX_PREAMBLE_BYTES,
+    Packer,
+    Record,
+    preamble_for,
+    record_of,
+)
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.tiers.injected_faults import Faults
@@ -45,7 +51,7 @@ def test_the_log_reads_only_the_start_of_a_large_block_for_its_head(tmp_path: Pa
     log = log_with(tmp_path, RECORD)
     assert read(log, heads=False) == RECORD
     with open(path_of(str(tmp_path), log.segments[0]), "r+b") as file:
-        file.truncate(HEADER.size + MAX_FRONT_BYTES)
+        file.truncate(HEADER.size + MAX_PREAMBLE_BYTES)
     assert read(log, heads=True) == RECORD._replace(value=HEAD)
     assert read(log, heads=False) is None
 
@@ -65,7 +71,7 @@ def test_a_head_that_is_damaged_or_of_another_store_is_not_read(tmp_path: Path) 
 def test_the_longest_front_fits_the_start_that_is_read() -> None:
     longest = namespaced_key(b"n" * MAX_NAMESPACE_BYTES, b"k" * MAX_KEY_BYTES)
     forged = in_envelope(LARGE, MANIFEST, TAGGED)
-    assert len(front_for(Record(longest, 1, ENVELOPE, forged))) <= MAX_FRONT_BYTES
+    assert len(preamble_for(Record(longest, 1, ENVELOPE, forged))) <= MAX_PREAMBLE_BYTES
 
 
 def test_the_pages_of_a_scan_do_not_depend_on_the_size_of_values() -> None:

@@ -7,9 +7,9 @@ import pytest
 from tests.unit.node.shard_world import World, counter, key, noise, settings
 from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.common.tier_index import GONE, HOT
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
-from tiercluster.node.store.tiers.entry import GONE, HOT
 from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, S3Fifo
 from tiercluster.operations.parts import lease_key
 from tiercluster.values.keys import Space
@@ -43,7 +43,7 @@ def put(world: World, encoded_key: bytes, flags: int, value: bytes) -> None:
 
 
 def place(world: World, encoded_key: bytes) -> int:
-    return world.shard.store.place_of(encoded_key, slot_of(encoded_key), world.now)
+    return world.shard.store.tier_of(encoded_key, slot_of(encoded_key), world.now)
 
 
 def flood(world: World, count: int = 130, *, is_read: bool = False) -> None:

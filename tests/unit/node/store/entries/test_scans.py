@@ -78,15 +78,15 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
 ) -> None:
     world = World()
     store, slot = world.shard.store, slot_of(key("{tag}"))
-    monkeypatch.setattr(store.hashes, "word_of", word_of := Mock(wraps=store.hashes.word_of))
+    monkeypatch.setattr(store.hashes, "hash_of", hash_of := Mock(wraps=store.hashes.hash_of))
     for name in crowd:
         world.store(name, b"v")
     keys, cursor, random = list[bytes](), 0, Random(1)
     while cursor >= 0:
-        word_of.reset_mock()
+        hash_of.reset_mock()
         page = world.ask(Scan(b"\0", cursor, PAGE))
         assert isinstance(page, Page)
-        assert word_of.call_count < 60
+        assert hash_of.call_count < 60
         keys, cursor = keys + list(page.keys), page.cursor
         for name in random.sample(crowd, 10):  # down, or up again
             if entry := store.directory.get(key(name), slot):
@@ -204,7 +204,7 @@ def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
 
 
 def test_too_many_marks_slow_the_caller_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clears, "MAX_MARKS", 4)
+    monkeypatch.setattr(clears, "MAX_TOMBSTONES", 4)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True
@@ -233,7 +233,7 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
 def outage(monkeypatch: pytest.MonkeyPatch) -> World:
     """A node with room for four marks, whose entries are on a disk that is out."""
     for module in (clears, sweep, verbs):
-        monkeypatch.setattr(module, "MAX_MARKS", 4)
+        monkeypatch.setattr(module, "MAX_TOMBSTONES", 4)
     world = only(Tier.COLD)
     fill(world, 3)
     world.fail(Tier.COLD)

@@ -11,12 +11,12 @@ from tiercluster.cluster.protocol.messages import (
     Counter,
     Delete,
     Flags,
+    FoundIn,
     Get,
     Incr,
     Mode,
     Peek,
     Peeked,
-    Place,
     Status,
     Store,
     Stored,
@@ -46,7 +46,7 @@ def test_many_keys_are_stored_and_read_in_one_request_each() -> None:
         b"\1\2\3\0",
         (*stored.versions, 0),
         (None, 5.0, None, None),
-        bytes((Place.HOT, Place.HOT, Place.HOT, 0)),
+        bytes((FoundIn.HOT, FoundIn.HOT, FoundIn.HOT, 0)),
     )
 
 

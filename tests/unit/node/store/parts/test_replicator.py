@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.memory_cluster import joined
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
-from tiercluster.cluster.large.placement import Placement
+from tiercluster.cluster.large.placement import PartPlacement
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -59,7 +59,7 @@ def sole_parts(nodes: Nodes, node: str) -> int:
 
 def assert_in_place(nodes: Nodes) -> None:
     """Each part is on its holders, no other file is anywhere, and nothing is left to do."""
-    placement = Placement(nodes.cluster.map)
+    placement = PartPlacement(nodes.cluster.map)
     wanted = {part: sorted(placement.holders(part)) for part in nodes.sent_parts()}
     assert {part: nodes.having(part) for part in wanted} == wanted
     assert nodes.files() == sum(map(len, wanted.values()))
@@ -178,7 +178,7 @@ def test_a_damaged_copy_is_not_spread_but_replaced(three: Nodes) -> None:
     three.set("k", WIDE)
     three.wait(SOON_S)
     part = three.sent_parts()[0]
-    del three.cluster[Placement(three.cluster.map).holders(part)[0]].cold.files[part.name]
+    del three.cluster[PartPlacement(three.cluster.map).holders(part)[0]].cold.files[part.name]
     assert three.get("k") == WIDE
     three.wait(SOON_S)
     assert_in_place(three)
@@ -427,7 +427,7 @@ def test_a_costly_large_value_is_at_risk_while_its_other_disk_is_out(make: Make)
     three = make()
     three.set("k", value(1, 9 * PIECE), cost=3600)
     part = three.sent_parts()[0]
-    holder, other = Placement(three.cluster.map).holders(part)
+    holder, other = PartPlacement(three.cluster.map).holders(part)
     fail(three, other)
     three.wait(0.8)
     assert three.cluster[holder].core.engine.parts.replicator.at_risk.values == 1

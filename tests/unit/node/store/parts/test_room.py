@@ -14,13 +14,13 @@ from tiercluster.node.common.cold_messages import UNASKED, ColdFailed, ColdSpace
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RunProbe
 from tiercluster.node.common.tasks import Steps
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.room import COLLECTOR_S, LOADING_S
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import Tier
 from tiercluster.values.limits import MAX_COST_S
 from tiercluster.values.serialization import Metadata

@@ -23,12 +23,12 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdDied, ColdMovePart
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts.files import ABANDONED_S, DIRECTORY_S, LISTING_AGAIN_S
 from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.parts.replicator import WRITER_S
 from tiercluster.node.store.parts.service import TICKET_S, ChannelOffer
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.operations.parts import MAX_BYTES, Part
 from tiercluster.tiermap import AdminState, Tier
 from tiercluster.values.limits import MAX_COST_S

@@ -16,7 +16,7 @@ from tiercluster.node.common.blocks import MAX_ENTRIES
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.store.tables import packed_index
-from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, INDEX_ENTRY_BYTES, PackedIndex
 from tiercluster.node.store.tiers.cold import DiskBudget
@@ -57,11 +57,11 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
             elif verb == "r":
                 assert index.remove(name, 0) == model.pop(name, (0,))[0]
             else:
-                index.cut(0, HASHES.words_of(name[:2]))
+                index.cut(0, HASHES.hash_range_of(name[:2]))
                 model = {other: row for other, row in model.items() if other[:2] != name[:2]}
     assert {name: index.find(name, 0) for name in model} == model
-    assert list(index.entries(0, ALL_WORDS)) == sorted(
-        (HASHES.word_of(n), *row) for n, row in model.items()
+    assert list(index.entries(0, ALL_KEY_HASHES)) == sorted(
+        (HASHES.hash_of(n), *row) for n, row in model.items()
     )
     assert index.count == len(model)
 
@@ -138,11 +138,11 @@ def test_a_search_picks_the_entries_with_a_bit_and_those_of_a_namespace(
     with patch.object(packed_index, "MAX_LEAF_ENTRIES", 8):
         for number in numbers:
             index.put(namespaced_key(b"n%d" % (number % 3), b"%d" % number), 0, number, NEVER)
-    rest = list(index.entries(0, ALL_WORDS))[skipped % (len(numbers) + 1) :]
-    words = ALL_WORDS[rest[0][0] :] if rest else range(0)
-    namespace = hashes.words_of(namespaced_key(b"n1", b""))
+    rest = list(index.entries(0, ALL_KEY_HASHES))[skipped % (len(numbers) + 1) :]
+    key_hashes = ALL_KEY_HASHES[rest[0][0] :] if rest else range(0)
+    namespace = hashes.hash_range_of(namespaced_key(b"n1", b""))
 
-    found = [(one.searched, list(one.entries)) for one in index.pick(0, words, 4, namespace)]
+    found = [(one.searched, list(one.entries)) for one in index.pick(0, key_hashes, 4, namespace)]
     assert sum(searched for searched, _ in found) == len(rest)
     picked = [entry for _, entries in found for entry in entries]
     assert picked == [entry for entry in rest if entry[1] & 4 or entry[1] % 3 == 1]

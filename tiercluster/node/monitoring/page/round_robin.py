@@ -11,7 +11,7 @@ from tiercluster.tiermap import NodeState, TierMap
 T = TypeVar("T")
 
 
-class Turns(Generic[T]):
+class RoundRobin(Generic[T]):
     """Chooses the members that the dashboard polls, round-robin, and keeps their last answers.
 
     Args:

@@ -164,7 +164,7 @@ def test_a_stop_reports_the_losses_that_were_waiting_for_their_turn(make: Make) 
     assert sum(event.to_state == LOST for event in cluster.consensus.state.events) == 2
 
 
-def test_a_ledger_is_not_trusted_without_the_arrears_that_it_has_relied_on(
+def test_a_ledger_is_not_trusted_without_the_missed_changes_that_it_has_relied_on(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = with_two_values(make)
@@ -180,7 +180,7 @@ def test_a_ledger_is_not_trusted_without_the_arrears_that_it_has_relied_on(
     node.start()
     cluster.wait(2.0)
     cluster.delete("value0")
-    node.arrears = b""
+    node.missed_changes = b""
     cluster.checkers.excuses.wiped(node)
     restart(cluster, "crash", heals=True)
     assert "value0" not in cluster.wrong()
@@ -209,7 +209,7 @@ def test_a_hung_disk_that_has_taken_the_marker_after_all_keeps_its_ledger(
     [FaultPlan("eio"), FaultPlan("enospc"), FaultPlan("slow", 10_000)],
     ids=["eio", "full", "hung"],
 )
-def test_a_server_with_arrears_does_not_wait_long_for_its_disk(
+def test_a_server_with_missed_changes_does_not_wait_long_for_its_disk(
     make: Make, fault: FaultPlan
 ) -> None:
     cluster = with_two_values(make)
@@ -218,7 +218,7 @@ def test_a_server_with_arrears_does_not_wait_long_for_its_disk(
     node.disk.is_mounted = False  # only the stop notices that, so the map shows a working disk
     node.stop()
     cluster.wait(1.0)
-    assert node.arrears
+    assert node.missed_changes
     node.disk.is_mounted = True
     node.disk.plan = fault
     node.start()
@@ -235,7 +235,7 @@ def test_the_file_of_an_earlier_stop_does_not_shorten_the_wait(make: Make) -> No
     restart_without_disks(cluster, "crash", "1")
     cluster.wait(RESUMED_S)
     (node,) = cluster.nodes
-    assert node.arrears
+    assert node.missed_changes
     node.disk.is_mounted = True
     cluster.get_well()
     assert cluster.wrong() == []
@@ -312,5 +312,5 @@ def test_a_stop_just_after_a_hang_counts_only_what_the_disk_lacks_as_lost(make: 
     cluster.store("late", 1, SMALL)
     node.stop()
     cluster.wait(8.0)
-    assert node.arrears
+    assert node.missed_changes
     assert (shutdown.closed.entries, shutdown.closed.lost) == (2, 2)

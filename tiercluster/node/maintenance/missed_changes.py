@@ -1,12 +1,12 @@
-"""A ledger's arrears: the changes that a failed disk has missed, kept through a clean stop.
+"""Keeps the changes that the ledger on a failed disk has missed, through a clean stop.
 
 They are saved beside Raft's log, with a new header and the ledger's index. The ledger and its
-arrears together are up to date, and are trusted by the same rules as a ledger after a crash. With
-the index, the next process can go on where this one ended, even while the disk is out. So a
-healthy stop saves arrears too: its disk may be missing at the next start.
+missed changes together are up to date, and are trusted by the same rules as a ledger after a crash.
+With the index, the next process can go on where this one ended, even while the disk is out. So a
+healthy stop saves missed changes too: its disk may be missing at the next start.
 
-Arrears name the commits at which their ledger may be, and each later commit has a higher number. So
-they apply neither to an older copy of the ledger, nor once it has caught up.
+Missed changes name the commits at which their ledger may be, and each later commit has a higher
+number. So they apply neither to an older copy of the ledger, nor once it has caught up.
 """
 
 from __future__ import annotations
@@ -17,22 +17,23 @@ from typing import NamedTuple
 import cbor2
 
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, SlotRows
-from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.operations.parts import read_part
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_internal
 
-# Follows the id under which a process with arrears opens the ledger. Until its first commit, the
-# ledger then counts only together with the file. Otherwise:
+# Follows the id under which a process with missed changes opens the ledger. Until its first commit,
+# the ledger then counts only together with the file. Otherwise:
 # 1. A delete of x fails on a sick disk, and the node stops before the ledger is void.
-# 2. The next process acknowledges the retry at once, because the arrears have it, and crashes.
+# 2. The next process acknowledges the retry at once, because the missed changes have it, and
+#    crashes.
 # 3. The file is lost. The ledger seems valid, and has x.
-WITH_ARREARS = "+"
+WITH_MISSED_CHANGES = "+"
 
 
-class Arrears(NamedTuple):
+class MissedChanges(NamedTuple):
     """What a stopped process knew of its ledger. Times are on the ledger's clock.
 
     Attributes:
@@ -58,13 +59,13 @@ class Arrears(NamedTuple):
     @classmethod
     def of(
         cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
-    ) -> Arrears:
-        """Collect the arrears of a closed store, which is of no use afterwards."""
+    ) -> MissedChanges:
+        """Collect the missed changes of a closed store, which is of no use afterwards."""
         table = store.ledger_index
         unsaved = _count_unsaved(store, owned, now)
-        for mark in store.clears:
-            while mark.ledger_cut:
-                table.release(mark.ledger_cut.pop(), now)
+        for tombstone in store.clears:
+            while tombstone.ledger_cut:
+                table.release(tombstone.ledger_cut.pop(), now)
         slots = table.unload()
         expiries = {id: expires for id, (_, expires) in table.expiries.items()}
         deferred = {
@@ -80,7 +81,7 @@ class Arrears(NamedTuple):
         return cbor2.dumps(self)
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Arrears:
+    def decode(cls, encoded: bytes) -> MissedChanges:
         ledger, next_commit, slots, *changes = cbor2.loads(encoded)
         return cls(FoundLedger(*ledger), next_commit, [*map(SlotRows._make, slots)], *changes)
 
@@ -88,8 +89,8 @@ class Arrears(NamedTuple):
         return self.ledger.commit <= found.commit < self.next_commit
 
     def amended(self, found: FoundLedger) -> FoundLedger:
-        """Return the summary of the ledger on disk, as it is together with these arrears."""
-        processes = [process.removesuffix(WITH_ARREARS) for process in found.processes]
+        """Return the summary of the ledger on disk, as it is together with these missed changes."""
+        processes = [process.removesuffix(WITH_MISSED_CHANGES) for process in found.processes]
         if not self.belong_to(found):
             return found._replace(processes=processes)
         ours = self.ledger
@@ -111,7 +112,7 @@ def _count_unsaved(store: EntryStore, owned: Container[int], now: float) -> int:
     keys = {key for key in table.displaced if not table.find(key, slot_of(key))}
     keys.update(put.key for put in table.pending.values())
     ours = [key for key in keys if slot_of(key) in owned and not is_internal(key)]
-    return sum(store.place_of(key, slot_of(key), now) != GONE for key in ours)
+    return sum(store.tier_of(key, slot_of(key), now) != GONE for key in ours)
 
 
 def _summary(store: EntryStore, header: bytes, process: str) -> FoundLedger:

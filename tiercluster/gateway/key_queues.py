@@ -19,7 +19,7 @@ from .resp import CommandError, Reply
 MAX_WAIT_S = 30.0  # in an outage, the timeouts of all who wait for a key would otherwise add up
 
 
-class Turns:
+class KeyQueues:
     """The queue of each key that is being changed."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The file ``arrears`` in a node's data directory; see `node/maintenance/arrears.py`."""
+"""The file ``arrears`` in a node's data directory; see `node/maintenance/missed_changes.py`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ MAGIC = b"tcA1"
 log = structlog.get_logger("tiercluster.node")
 
 
-def read_arrears(data: Path) -> bytes:
-    """Return the saved arrears, or empty bytes if there are none. A damaged file is removed.
+def read_missed_changes(data: Path) -> bytes:
+    """Return the saved missed changes, or empty bytes if there are none. A damaged file is removed.
 
     Raises:
         OSError: The node must not start. A later process might read the file, and could not tell
@@ -39,14 +39,14 @@ def read_arrears(data: Path) -> bytes:
         return b""
 
 
-def save_arrears(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
+def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
     """Replace the file at a stop, and return the report of what is really saved."""
     path = settings.data / NAME
-    if not closed.arrears:
-        with suppress(OSError):  # old arrears only take space
+    if not closed.missed_changes:
+        with suppress(OSError):  # old missed changes only take space
             path.unlink()
         return closed
-    write = partial(replace_file, path, seal(MAGIC, closed.arrears), mode=0o600)
+    write = partial(replace_file, path, seal(MAGIC, closed.missed_changes), mode=0o600)
     try:
         if closed.has_marker:  # a mere precaution is not worth Raft's reserve
             write()
