@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, rule
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tiercluster.cluster.protocol.messages import (
     Counter,
     Delete,
@@ -290,7 +291,7 @@ class ShardAgainstHistories(KeyHistories):
         if world.cold.marker is None or world.cold.failing is not None:
             return
         world.shard = world.start("boot-2")
-        world.shard.use_map(MapState(world.map), world.now)
+        apply_to_tiers(world.shard, MapState(world.map), world.now)
         opened = world.cold.opened()
         world.shard.wall.offset_s = 1_000_000.0
         world.shard.startup.adopt(opened, range(SLOTS), world.now)

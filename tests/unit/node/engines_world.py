@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from tests.unit.node.engine_maps import apply_to_slots, apply_to_tiers
 from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.shard_world import CLIENT, KINDS, drain, handle, key, noise, put, settings
 from tiercluster.cluster.protocol.messages import (
@@ -72,8 +73,8 @@ class Cluster:
         ring = version if is_new_ring else self.map.ring_version
         self.map = replace(self.map, version=version, ring_version=ring, members=members)
         for node, me in zip(self.nodes.values(), members, strict=True):
-            node.shard.use_map(MapState(self.map), self.now)
-            node.shard.use_ownership(me.incarnation, is_new_ring, self.now)
+            apply_to_tiers(node.shard, MapState(self.map), self.now)
+            apply_to_slots(node.shard, me.incarnation, is_new_ring, self.now)
         self.run()
 
     def change(self, name: str, **change: object) -> None:

@@ -7,6 +7,7 @@ from collections import deque
 from dataclasses import replace
 from unittest.mock import patch
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tiercluster.cluster.protocol.messages import (
     UNBOUND,
     Counter,
@@ -152,7 +153,7 @@ class World:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self) -> None:
-        self.shard.use_map(MapState(self.map), self.now)
+        apply_to_tiers(self.shard, MapState(self.map), self.now)
         self.run()
 
     def set_tier(self, tier: Tier, node: str = ME, **change: object) -> TierRecord:

@@ -79,11 +79,12 @@ from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import work_of
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.tiermap import MapState, Member, NodeState, TierMap
+from tiercluster.tiermap import TierMap
 
 from . import events
 from .engine import ShardEngine
 from .events import Event, NotSent
+from .map_steps import MapSteps
 from .requests import DATA, Replies, RequestGate, Requests, keys_of
 from .status import StatusReports
 from .subscribers import Subscribers
@@ -127,6 +128,13 @@ class ShardCore:
             settings, view, outbox, lease, ownership, engine.sender, engine.replica_state, now
         )
         self._requests = Requests(engine, gate, replies, self.reports)
+        self.map_steps = MapSteps(
+            engine=engine,
+            ownership=ownership,
+            heartbeats=self._heartbeats,
+            subscribers=self._subscribers,
+            update_gate=self._update_gate,
+        )
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.longest_gap_s
@@ -413,7 +421,7 @@ class ShardCore:
     def _handle_order(self, order: ShardOrder, now: float) -> None:
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
-                self._use_map(state, now)
+                self.map_steps.apply(state, now)
             case Withhold(nodes, ready, timeout_multiplier):
                 self._heartbeats.withhold(nodes, may_grant=ready)
                 self._heartbeats.set_timeout_multiplier(timeout_multiplier)
@@ -448,62 +456,6 @@ class ShardCore:
         self._update_gate()
         self.engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
-
-    def _use_map(self, state: MapState, now: float) -> None:
-        """Apply a new map to every component of the shard.
-
-        No request is handled between these calls, and nothing is sent until the step ends. The
-        order matters because each component reads what the ones before it have computed; the
-        comments say what.
-        """
-        old = self.view.map
-        new = state.map
-        me = new.member(self._settings.id)
-        is_resumed = old.is_stopped and not new.is_stopped
-        if is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun:
-            self.engine.shutdown.unseal()
-        # A sealed store takes no map in which this node serves. Its disk stays valid for the slots
-        # that it owned to the end only because no other node can serve them until this node has
-        # applied a newer map, or is out.
-        if self.engine.store.is_sealed and me is not None and me.serves and not new.is_stopped:
-            return
-        # 1. Seal before anything changes: the seal records the slots of the old map.
-        if me is not None and me.incarnation == self._ownership.incarnation:
-            self._seal_if_over(me, new)
-        # 2. Effects are carried out in order, so links to new members come before messages to them.
-        self._outbox.append(LinkPeers(new))
-        # 3. Advance the view, which all later steps read, and update the tiers.
-        self.engine.use_map(state, now)
-        # 4. Update the lease and the grants. If this node is a grantor and confirms the map at
-        #    once, step 5 counts that, and a single node serves without a pause.
-        self._heartbeats.update_members(now)
-        # 5. Release and gain slots. This also sets the incarnation, which steps 6 to 8 need.
-        changed = self._ownership.use_map(new, now)
-        # 6. Restore the previous incarnation's slots before step 7 compares the old holders with
-        #    the new. Otherwise those slots would count as newly gained, and as incomplete.
-        self.engine.startup.adopt_or_wipe(self._ownership, now)
-        # 7. Update the copies, the visibility of entries, and the replication streams.
-        self.engine.use_ownership(self._ownership.incarnation, changed, now)
-        # 8. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
-        self._update_gate()
-        if new.version != old.version:
-            self._subscribers.push_change(now)
-
-    def _seal_if_over(self, me: Member, new: TierMap) -> None:
-        """Freeze the store if this map takes the node's slots because the node is stopping.
-
-        Its entries are then saved for the next incarnation, instead of being hidden like those of
-        any other lost slot.
-        """
-        is_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
-        # A handover is final only if the map knows of the stop:
-        # 1. This node is drained, and gets a signal. Its NodeStopping is delayed.
-        # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
-        # 3. It owns keys that it never serves, and applies no map, so it cannot hand over.
-        is_out = self._heartbeats.hands_over and me.state is not NodeState.UP
-        has_left = is_out or (me.stopping and me.handed_over)
-        if has_left or (new.is_stopped and (me.stopping or is_awaited)):
-            self.engine.seal()
 
     # --- whether this node serves -----------------------------------------------------------------
 

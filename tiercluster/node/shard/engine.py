@@ -95,7 +95,7 @@ from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
-from tiercluster.tiermap import MapState, Tier, TierMap
+from tiercluster.tiermap import Tier
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
@@ -106,14 +106,13 @@ class ShardEngine:
 
     def __init__(self, settings: NodeSettings, process_id: str, now: float = 0.0) -> None:
         self._settings = settings
-        self._joined_in: tuple[str, str] | None = None  # the map's history at the last join
         self.view = view = MapView(settings.id, process_id, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
         self.background = BackgroundBudget()
         self.denials = Denials()
         self.tier_health = health = TierHealth(settings, view, outbox)
-        self._recovery = recovery = Recovery(settings, health, outbox)
+        self.recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
         deadline_s = settings.cold.deadline_s
         self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox)
@@ -121,7 +120,7 @@ class ShardEngine:
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
         self.sender = ReplicationSender(settings.id, outbox, store.ledger_index, store.change_log)
-        self._second_copies = SecondCopies(view)
+        self.second_copies = SecondCopies(view)
         # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
         self._build_entries(store)
         self._build_replication(view, store)
@@ -134,9 +133,9 @@ class ShardEngine:
         """Build what finds entries, and moves them between the tiers."""
         queue = self.cold_queue
         self.writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(store, self.writer, queue, self._recovery, self.sender)
+        self.tiering = tiering = Tiering(store, self.writer, queue, self.recovery, self.sender)
         self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
-        self._recovery.watch(self._sized, tiering.evict)
+        self.recovery.watch(self._sized, tiering.evict)
         self._second_chance = SecondChance(store, tiering, queue, self.writer)
         self._reads = BlockReads(store, queue)
         silent_s = self._settings.detector.down_after_s
@@ -157,10 +156,10 @@ class ShardEngine:
         lookup = self._lookup
         walk = self._walk
         budget = self.background
-        self._peering = Peering(view, store, state, sender)
+        self.peering = Peering(view, store, state, sender)
         self._checks = checks = Checks(store, self._versions, sender, self.peers, self.outbox)
-        intake = Intake(view, store, self.tiering, self._second_copies)
-        self._backfill = backfill = Backfill(
+        intake = Intake(view, store, self.tiering, self.second_copies)
+        self.backfill = backfill = Backfill(
             store, self.tiering, lookup, walk, self.replica_reads, sender, checks, budget, intake
         )
         self.returns = Returns(view, store, state, self.peers)
@@ -178,7 +177,7 @@ class ShardEngine:
             checks,
             intake,
             budget,
-            self._peering,
+            self.peering,
             self.visits,
         )
         self.reconciler = Reconciler(
@@ -190,7 +189,7 @@ class ShardEngine:
             sender,
             backfill,
             intake,
-            self._second_copies,
+            self.second_copies,
             self.peers,
             self.outbox,
             budget,
@@ -212,17 +211,17 @@ class ShardEngine:
         """Build what keeps persistent entries through restarts, and the verbs that depend on it."""
         queue = self.cold_queue
         outbox = self.outbox
-        self._headers = LedgerHeaders(store, self._peering, self.wall)
+        self.ledger_headers = LedgerHeaders(store, self.peering, self.wall)
         self.ledger_writer = LedgerWriter(
             view,
             store,
             queue,
-            self._recovery,
+            self.recovery,
             self._lookup,
             self.wall,
             outbox,
             self.background,
-            header=self._headers.make,
+            header=self.ledger_headers.make,
             is_starting=lambda: self.startup.is_undecided,
             on_evicted=self.reconciler.note_evicted,
             on_settled=self.receiver.report_commit,
@@ -237,7 +236,7 @@ class ShardEngine:
             self.replica_state,
             self.sender,
             self.receiver,
-            self._peering,
+            self.peering,
             self.ledger_writer,
         )
         self._restorer = Restorer(store, self._reads)
@@ -259,7 +258,7 @@ class ShardEngine:
             view,
             store,
             self.cold_queue,
-            self._recovery,
+            self.recovery,
             is_starting=lambda: self.startup.is_undecided,
             on_damage=lambda ids: self.parts.room.tell_lacking(ids),
         )
@@ -271,7 +270,7 @@ class ShardEngine:
             self.outbox,
             owner_of=self.replica_state.owner_of,
             usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
-            rule=self._second_copies,
+            rule=self.second_copies,
             background=self.background,
         )
         self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
@@ -285,7 +284,7 @@ class ShardEngine:
         self.probes = Probes(
             store,
             queue,
-            self._recovery,
+            self.recovery,
             self._settings,
             self.outbox,
             self.ledger_writer,
@@ -293,8 +292,8 @@ class ShardEngine:
             before_probe=self.startup.before_probe,
             found_empty=self.startup.found_empty,
         )
-        self._routine = RoutineProbes(store, queue, self._recovery, self._settings)
-        self._readonly = ReadOnlyProber(store, queue, self._recovery, self._settings)
+        self._routine = RoutineProbes(store, queue, self.recovery, self._settings)
+        self._readonly = ReadOnlyProber(store, queue, self.recovery, self._settings)
         self._light_scrub = LightScrub(store, queue, self.files, lane())
         self._deep_scrub = DeepScrub(
             store,
@@ -310,7 +309,7 @@ class ShardEngine:
         self._reclaimer = Reclaimer(
             store, self.parts, self.writer, self._second_chance, self.ledger_writer
         )
-        self._drains = Drains(
+        self.drains = Drains(
             view,
             store,
             self.tiering,
@@ -331,88 +330,16 @@ class ShardEngine:
             view.process_id,
             self.wall,
             self.startup,
-            self._headers,
+            self.ledger_headers,
             self.ledger_writer,
             self.outbox,
         )
-
-    # --- the map ----------------------------------------------------------------------------------
-
-    def use_map(self, state: MapState, now: float) -> None:
-        """Adopt a new tier map, and put this node's tiers into or out of service to match it."""
-        self.view.advance(state, now)
-        self.background.use_map(state.map)
-        self.store.use_map(state.map)
-        self.tier_health.update(now)
-        self._recovery.restore_recovered()
-        self._keep_disk_if_rejoined()
-        self.store.watch_tiers()
-        self._second_copies.use_map(now)
-        self.parts.extras.use_map()
-        self.parts.replicator.use_map()
-        self._drains.update(now)
-
-    def _keep_disk_if_rejoined(self) -> None:
-        """Keep the disk's entries when this process rejoins after it was voted out.
-
-        A node that restarts after a crash keeps them too. They may be stale, so they stay hidden
-        until their owners confirm them (`ReplicaState`).
-        """
-        view = self.view
-        was = view.previous.member(view.node)
-        if not view.incarnation or (was and was.incarnation == view.incarnation):
-            return
-        # After a forced reconfiguration, a version may name another value than the one on the disk.
-        history = view.map.founded, view.map.recovery
-        if history == self._joined_in and not self.store.is_sealed:
-            self.store.keep_disk()
-        self._joined_in = history
-
-    def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
-        """Update the slots that this node keeps, and its replication streams.
-
-        Args:
-            incarnation: This node's incarnation, from `SlotOwnership`.
-            changed: The set of owned slots may have changed.
-            now: The monotonic time.
-        """
-        tier_map = self.view.map
-        replica_state = self.replica_state
-        self.receiver.use_map(now)
-        holds_nothing = self.store.is_sealed or tier_map.is_stopped
-        is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
-        replica_state.note_time(now)
-        if changed or is_new_table:
-            mine = (self._settings.id,)
-            owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
-            self._peering.suspend()
-            self.store.set_slots(
-                tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
-            )
-            self.visits.bring(self.returns.use_map())
-        logs = self._peering.use_map(now)
-        self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
-        # The uncommitted suffix: first drop what is hidden, then send what is left in the
-        # slots that are now ours. What remains of previous owners after that is divergent.
-        self.receiver.use_min_epochs()
-        self.sender.send_uncommitted()
-        self.receiver.use_owners(now)
-        self.receiver.release_unchecked(now)
-        if is_new_table:
-            self._backfill.stop()
-            self.visits.use_holders()
-        self.peers.give_up(lambda node: node not in self.view.others_up, now)
-        self.quotas.use_map()
-        self.reconciler.use_map()
-        self.returns.tick(now)
-        self._headers.use_map(tier_map, replica_state.incarnation)
-        self.ledger_writer.tick(now)
 
     @property
     def is_fully_synced(self) -> bool:
         """Whether this node has all entries of its slots, and no drain may soon drop any."""
         self.store.watch_tiers()
-        return self.replica_state.is_fully_synced and not self._drains.may_drop_entries
+        return self.replica_state.is_fully_synced and not self.drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -489,11 +416,11 @@ class ShardEngine:
     def seal(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
         if not self.store.is_sealed:
-            unsettled = self._peering.seal()
+            unsettled = self.peering.seal()
             incarnation = self.replica_state.incarnation
             unreplicated = self.sender.unreplicated()
             self.shutdown.seal(self.view.map, incarnation, unreplicated, unsettled)
-            self._backfill.stop()
+            self.backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Begin to write the entries in memory to disk, after which the store is closed cleanly.
@@ -514,7 +441,7 @@ class ShardEngine:
             # First, all that can change which tiers are in service.
             Turn(self.store.hot.faults),
             Turn(self.store.warm.faults),
-            Turn(self._recovery),
+            Turn(self.recovery),
             Turn(self._readonly),
             Turn(self.cold_queue, Work.WAIT, is_brief=True),
             Turn(self._lookup, is_brief=True),  # after the queue, which may have ended its reads
@@ -528,11 +455,11 @@ class ShardEngine:
             Turn(self._purge),
             Turn(self.peers, Work.TRANSFER, is_brief=True),
             # Peering chooses the suspended rows that the restorer then shows.
-            Turn(self._peering),
+            Turn(self.peering),
             Turn(self._restorer),
             Turn(self.receiver, Work.REPAIR),
             Turn(self.reconciler, Work.REPAIR, is_brief=True),
-            Turn(self._backfill, Work.REPAIR, is_brief=True),
+            Turn(self.backfill, Work.REPAIR, is_brief=True),
             # The other holders are told of restored rows before a guest asks who has fetched them.
             Turn(self.returns),
             Turn(self.visits),
@@ -550,7 +477,7 @@ class ShardEngine:
             Turn(self._deep_scrub),
             Turn(self.losses),
             Turn(self._reclaimer),
-            Turn(self._drains),
+            Turn(self.drains),
             # Entries get their second chance before the writes of a demotion can evict them.
             Turn(self._second_chance),
             Turn(self.tiering),
@@ -618,7 +545,7 @@ class ShardEngine:
             hits=hits[place],
             # A lookup that ends in a later tier is a miss in this one.
             misses=sum(hits[place + 1 :]) + self.verbs.misses,
-            note=self._recovery.note(place),
+            note=self.recovery.note(place),
             errors=self.tier_health.tiers[place].recent_errors(now),
             waiting_share=self._slow_disk.waiting_share(now) if place == COLD else None,
         )
@@ -650,7 +577,7 @@ class ShardEngine:
         """
         store = self.store
         incomplete = store.completeness.incomplete
-        slots = store.kept if incomplete or self._backfill.is_busy else []
+        slots = store.kept if incomplete or self.backfill.is_busy else []
         complete = [slot for slot in slots if slot not in incomplete]
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete)),

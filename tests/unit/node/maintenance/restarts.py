@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tests.unit.node.shard_world import World
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.tiermap import MapState
@@ -18,7 +19,7 @@ def stop(world: World) -> None:
 def restarted(world: World, wall_offset: float = WALL, boot_id: str = "") -> World:
     """``wall_offset``: the wall clock minus the new process's own."""
     world.shard = world.start("boot-2")
-    world.shard.use_map(MapState(world.map), world.now)
+    apply_to_tiers(world.shard, MapState(world.map), world.now)
     wall = world.now + wall_offset
     world.shard.wall.offset_s, world.shard.wall.boot_id = wall - world.now, boot_id
     world.shard.startup.adopt(world.cold.opened(), range(SLOTS), world.now)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -51,7 +52,7 @@ def test_the_index_is_unpacked_before_the_node_joins_when_a_pause_costs_it_nothi
     stop(world)
     world.shard, opened = world.start("boot-2"), world.cold.opened()
     world.shard.startup.store_opened(opened, world.now)
-    world.shard.use_map(MapState(world.map), world.now)
+    apply_to_tiers(world.shard, MapState(world.map), world.now)
     world.shard.startup.adopt(replace(opened, index=b""), range(SLOTS), world.now)
     assert world.get("k") == b"v"
 
@@ -204,7 +205,7 @@ def test_only_slots_that_this_node_still_owns_are_adopted() -> None:
     fill(world, 50)
     stop(world)
     world.shard = world.start("boot-2")
-    world.shard.use_map(MapState(world.map), world.now)
+    apply_to_tiers(world.shard, MapState(world.map), world.now)
     opened = world.cold.opened()
     world.shard.wall.offset_s = WALL
     world.shard.startup.adopt(opened, range(0, SLOTS, 2), world.now)

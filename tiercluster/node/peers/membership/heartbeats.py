@@ -144,7 +144,7 @@ class Heartbeats:
     def update_members(self, now: float) -> None:
         """Update, from the view's new map, whom to ping and whose grants the lease needs.
 
-        See `ShardCore._use_map` for the order of the calls.
+        See `MapSteps.in_order` for the order of the calls.
         """
         view = self._view
         new = self._view.map

@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 
+from tests.unit.node.engine_maps import apply_to_slots, apply_to_tiers
 from tests.unit.node.maps import down, map_of
 from tests.unit.node.shard_world import drain, key, settings
 from tiercluster.cluster.protocol.messages import Confirmed, Replicate
@@ -45,8 +46,8 @@ class Node:
             holders_version=version,
             previous_holders_version=previous or version - 1,
         )
-        self.engine.use_map(MapState(tier_map), NOW)
-        self.engine.use_ownership(members[0].incarnation, True, NOW)
+        apply_to_tiers(self.engine, MapState(tier_map), NOW)
+        apply_to_slots(self.engine, members[0].incarnation, True, NOW)
 
     def write(self) -> None:
         self.engine.sender.put(self.slot, self.key, 1, PERSISTENT, NEVER, b"v")

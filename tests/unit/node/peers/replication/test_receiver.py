@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.node.engine_maps import apply_to_slots, apply_to_tiers
 from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import CLIENT, drain, handle, key, settings
@@ -53,8 +54,8 @@ class World:
         self.map = tier_map
         me = tier_map.member("n3")
         assert me is not None
-        self.shard.use_map(MapState(tier_map), self.now)
-        self.shard.use_ownership(me.incarnation, True, self.now)
+        apply_to_tiers(self.shard, MapState(tier_map), self.now)
+        apply_to_slots(self.shard, me.incarnation, True, self.now)
         self.asked()
 
     def key_of(self, *kept_by: str, number: int = 0) -> bytes:

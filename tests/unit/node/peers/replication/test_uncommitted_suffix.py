@@ -7,6 +7,7 @@ from itertools import product
 
 import pytest
 
+from tests.unit.node.engine_maps import apply_to_slots, apply_to_tiers
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, put
 from tiercluster.cluster.protocol.messages import (
@@ -259,8 +260,8 @@ def test_members_that_were_backfilling_count_the_loss_of_the_last_one_that_serve
 def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> None:
     cluster, name = three()
     cluster.map = replace(cluster.map, version=cluster.map.version + 1)
-    cluster["n3"].shard.use_map(MapState(cluster.map), cluster.now)
-    cluster["n3"].shard.use_ownership("n3#1", False, cluster.now)
+    apply_to_tiers(cluster["n3"].shard, MapState(cluster.map), cluster.now)
+    apply_to_slots(cluster["n3"].shard, "n3#1", False, cluster.now)
     expected = cluster.get(name)
     dies(cluster, "n1")
     assert entry(cluster, "n2", name) is None

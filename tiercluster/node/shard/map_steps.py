@@ -1,0 +1,368 @@
+"""How a node applies a new tier map (the cluster's shared state): one ordered list of steps.
+
+Each step takes the same `MapChange`, and updates one component or a few related ones. No request is
+handled between two steps, and nothing is sent until the last step has run.
+
+To make a component react to maps, write a step, and add one line to `MapSteps.in_order`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from tiercluster.cluster.protocol.messages import SlotHistory
+from tiercluster.node.common.effects import LinkPeers
+from tiercluster.node.peers.membership.heartbeats import Heartbeats
+from tiercluster.node.peers.membership.slots import SlotOwnership
+from tiercluster.tiermap import MapState, NodeState, TierMap
+
+from .engine import ShardEngine
+from .subscribers import Subscribers
+
+
+@dataclass(kw_only=True, slots=True)
+class MapChange:
+    """The arrival of a tier map. The last three fields are results that steps leave for later ones.
+
+    Attributes:
+        old: The map that this node has used until now.
+        state: The new map, with the cluster's recent events.
+        now: The time, in monotonic seconds.
+        has_new_ownership: The slots that this node owns, or its incarnation, may have changed.
+        has_new_holders: The owner or the replicas of some slot may have changed.
+        logs_to_send: The logs of changed keys that this node must send to its replicas.
+    """
+
+    old: TierMap
+    state: MapState
+    now: float
+    has_new_ownership: bool = False
+    has_new_holders: bool = False
+    logs_to_send: Sequence[SlotHistory] = ()
+
+    @property
+    def new(self) -> TierMap:
+        return self.state.map
+
+
+MapStep = Callable[[MapChange], None]
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class MapSteps:
+    """Applies each new tier map to all components of the shard.
+
+    Attributes:
+        update_gate: Starts or stops admitting data requests, by whether this node may serve.
+    """
+
+    engine: ShardEngine
+    ownership: SlotOwnership
+    heartbeats: Heartbeats
+    subscribers: Subscribers
+    update_gate: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        # The map's `founded` and `recovery` when this process last joined the cluster.
+        self._history_at_last_join: tuple[str, str] | None = None
+
+    def apply(self, state: MapState, now: float) -> None:
+        """Run all steps for a new map, unless this node is stopping and must ignore the map."""
+        change = MapChange(old=self.engine.view.map, state=state, now=now)
+        if self._must_ignore(change):
+            return
+
+        for step in self.in_order():
+            step(change)
+
+    def in_order(self) -> tuple[MapStep, ...]:
+        """List the steps. Comments say where the order matters, and where it does not."""
+        return (
+            # These two come before the view advances, because a seal records the slots of the old
+            # map. Many later steps ask whether the store is sealed.
+            self.unseal_if_resumed,
+            self.seal_if_stopping,
+            # Effects are carried out in order, so links to new members precede messages to them.
+            self.link_peers,
+            # All later steps read the new map from the view.
+            self.advance_view,
+            #
+            # The tiers. The first two steps need only the map, and could run in either order.
+            self.update_background_budget,
+            self.configure_store,
+            self.update_tiers,
+            # After the tiers have their new generations, and before the store notices those,
+            # because it would then discard the disk's entries.
+            self.keep_disk_if_rejoined,
+            self.note_tier_outages,
+            # These need the map and the tiers, but do not depend on each other.
+            self.update_second_copies,
+            self.recheck_parts,
+            self.update_drains,
+            #
+            # Ownership. The lease comes first: if this node is a grantor and confirms the map at
+            # once, the handoff of slots counts that, and a single node serves without a pause.
+            self.update_lease,
+            # This sets the incarnation, which the next step, the streams and the gate all need.
+            self.update_ownership,
+            # Before the old holders are compared with the new ones. Otherwise the slots on the disk
+            # would count as newly gained, and as incomplete.
+            self.adopt_or_wipe_disk,
+            #
+            # Replication. The first step needs only the map. All others need the new holders.
+            self.forget_departed_owners,
+            self.update_holders,
+            self.update_stored_slots,
+            # After the store knows which slots it owns, and before the streams change: a stream
+            # that ends releases answers, and the logs must be sent ahead of those.
+            self.update_change_logs,
+            self.update_streams,
+            # After the streams, over which the changes are resent.
+            self.settle_uncommitted_changes,
+            # After the change logs, which choose the hidden entries that are restored instead.
+            self.discard_unchecked_entries,
+            self.restart_copying,
+            # These three do not depend on each other. The quotas need the store's new slots, and
+            # the reconciler needs the new holders and the rule for second copies.
+            self.fail_requests_to_departed_peers,
+            self.update_quotas,
+            self.update_reconciler,
+            # After `restart_copying`, which finds the slots whose new owners must be told.
+            self.announce_restored_entries,
+            # After all changes to the slots, because the commit's header describes them.
+            self.commit_ledger,
+            #
+            # The gate needs the seal and the incarnation. The push needs only the view.
+            self.open_or_close_gate,
+            self.push_map_to_subscribers,
+        )
+
+    # --- stopping and resuming --------------------------------------------------------------------
+
+    def _must_ignore(self, change: MapChange) -> bool:
+        """Return whether the map has this node serve although its store is sealed for a stop.
+
+        The saved entries stay valid for the slots that this node owned until the seal only because
+        no other node can serve those slots until this node has applied a newer map, or is out.
+        """
+        stays_sealed = self.engine.store.is_sealed and not self._should_unseal(change)
+        me = change.new.member(self.engine.view.node)
+        is_meant_to_serve = me is not None and me.serves and not change.new.is_stopped
+        return stays_sealed and is_meant_to_serve
+
+    def _should_unseal(self, change: MapChange) -> bool:
+        """Return whether a stopped cluster resumes before this node has begun to shut down."""
+        is_resumed = change.old.is_stopped and not change.new.is_stopped
+        return is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun
+
+    def unseal_if_resumed(self, change: MapChange) -> None:
+        """Let the store accept changes again if the cluster resumes while this process runs."""
+        if self._should_unseal(change):
+            self.engine.shutdown.unseal()
+
+    def seal_if_stopping(self, change: MapChange) -> None:
+        """Freeze the store if the map takes this node's slots away because the node is stopping.
+
+        The entries are then saved for the node's next process, instead of being hidden like those
+        of any other slot that the node loses.
+        """
+        me = change.new.member(self.engine.view.node)
+        if me is None or me.incarnation != self.ownership.incarnation:
+            return
+
+        # A handover of the slots is final only if the map knows of the stop. Otherwise:
+        # 1. This node is drained, and gets a signal. Its NodeStopping proposal is delayed.
+        # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
+        # 3. It owns keys that it never serves, and applies no map, so it cannot hand them over.
+        has_handed_over = me.stopping and me.handed_over
+        is_out_during_handover = self.heartbeats.hands_over and me.state is not NodeState.UP
+
+        is_disk_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
+        stops_with_cluster = change.new.is_stopped and (me.stopping or is_disk_awaited)
+
+        if has_handed_over or is_out_during_handover or stops_with_cluster:
+            self.engine.seal()
+
+    # --- the view and the tiers -------------------------------------------------------------------
+
+    def link_peers(self, change: MapChange) -> None:
+        """Have the shell connect to the members of the new map."""
+        self.engine.outbox.append(LinkPeers(change.new))
+
+    def advance_view(self, change: MapChange) -> None:
+        """Make the new map the one that all components read."""
+        self.engine.view.advance(change.state, change.now)
+
+    def update_background_budget(self, change: MapChange) -> None:
+        """Lift the throttle on background work while a node or the cluster is stopping."""
+        self.engine.background.use_map(change.new)
+
+    def configure_store(self, change: MapChange) -> None:
+        """Give the store the secret for hashing keys, and tell it whether entries have replicas."""
+        self.engine.store.use_map(change.new)
+
+    def update_tiers(self, change: MapChange) -> None:
+        """Put this node's tiers into or out of service, and lift the limits on recovered ones."""
+        self.engine.tier_health.update(change.now)
+        self.engine.recovery.restore_recovered()
+
+    def keep_disk_if_rejoined(self, change: MapChange) -> None:
+        """Keep the disk's entries if this process rejoins the cluster after it was voted out.
+
+        A node that restarts after a crash keeps them too. They may be stale, so they stay hidden
+        until their owners confirm them (see `ReplicaState`).
+        """
+        view = self.engine.view
+        if not view.incarnation:
+            return
+        me_before = change.old.member(view.node)
+        if me_before is not None and me_before.incarnation == view.incarnation:
+            return
+
+        # After a forced reconfiguration, an entry's version may stand for another value than the
+        # one on the disk. So the entries are kept only if the cluster's history is the same.
+        history = change.new.founded, change.new.recovery
+        if history == self._history_at_last_join and not self.engine.store.is_sealed:
+            self.engine.store.keep_disk()
+        self._history_at_last_join = history
+
+    def note_tier_outages(self, change: MapChange) -> None:
+        """Have the store work out which slots lack entries, now that tiers have left or returned."""
+        self.engine.store.watch_tiers()
+
+    def update_second_copies(self, change: MapChange) -> None:
+        """Work out where this node keeps extra copies, and then plan their eviction anew."""
+        self.engine.second_copies.use_map(change.now)
+        self.engine.parts.extras.use_map()
+
+    def recheck_parts(self, change: MapChange) -> None:
+        """Begin to verify again that each part of a large value has enough copies."""
+        self.engine.parts.replicator.use_map()
+
+    def update_drains(self, change: MapChange) -> None:
+        """Begin the drains of tiers that the map asks for, and drop those that it has ended."""
+        self.engine.drains.update(change.now)
+
+    # --- ownership --------------------------------------------------------------------------------
+
+    def update_lease(self, change: MapChange) -> None:
+        """Update which members this node pings, and whose grants its lease needs."""
+        self.heartbeats.update_members(change.now)
+
+    def update_ownership(self, change: MapChange) -> None:
+        """Stop serving the slots that this node has lost, and begin to take over gained ones."""
+        change.has_new_ownership = self.ownership.use_map(change.new, change.now)
+
+    def adopt_or_wipe_disk(self, change: MapChange) -> None:
+        """Decide what becomes of the entries that this node's previous process left on the disk."""
+        self.engine.startup.adopt_or_wipe(self.ownership, change.now)
+
+    # --- replication ------------------------------------------------------------------------------
+
+    def forget_departed_owners(self, change: MapChange) -> None:
+        """Forget the incoming replication streams of owners that are gone or have restarted."""
+        self.engine.receiver.use_map(change.now)
+
+    def update_holders(self, change: MapChange) -> None:
+        """Work out each slot's owner and replicas, and in which slots this node may miss writes."""
+        replica_state = self.engine.replica_state
+        holds_no_slots = self.engine.store.is_sealed or change.new.is_stopped
+        tier_map = TierMap() if holds_no_slots else change.new
+
+        change.has_new_holders = replica_state.use_map(tier_map)
+        replica_state.note_time(change.now)
+
+    def update_stored_slots(self, change: MapChange) -> None:
+        """Tell the store which slots it keeps and owns, so that it hides possibly stale entries."""
+        if not (change.has_new_ownership or change.has_new_holders):
+            return
+
+        engine = self.engine
+        replica_state = engine.replica_state
+
+        # Persistent entries are set aside first, so that the unchanged ones can be restored later.
+        # Once the store has hidden them as stale, that is no longer possible.
+        engine.peering.suspend()
+
+        # The first holder of a slot is its owner. A slot may have no holders at all.
+        this_node = (engine.view.node,)
+        is_owned_by_slot = bytes([holders[:1] == this_node for holders in replica_state.table])
+        engine.store.set_slots(
+            change.new.ring_version, replica_state.min_epochs, replica_state.epoch, is_owned_by_slot
+        )
+
+        # Slots that have moved away may have left entries here that their new holders lack.
+        moved_slots = engine.returns.use_map()
+        engine.visits.bring(moved_slots)
+
+    def update_change_logs(self, change: MapChange) -> None:
+        """Begin, extend or drop the logs of the keys that change while a member is away."""
+        change.logs_to_send = self.engine.peering.use_map(change.now)
+
+    def update_streams(self, change: MapChange) -> None:
+        """Open and close the outgoing replication streams to match the new replicas."""
+        self.engine.sender.use_map(
+            tier_map=change.new,
+            incarnation=self.ownership.incarnation,
+            table=self.engine.replica_state.table,
+            now=change.now,
+            logs=change.logs_to_send,
+        )
+
+    def settle_uncommitted_changes(self, change: MapChange) -> None:
+        """Deal with the last changes from previous owners, which other replicas may lack."""
+        # Changes in slots that were just hidden may be stale, so they must not be resent below.
+        self.engine.receiver.use_min_epochs()
+
+        # In the slots that this node now owns, it resends the changes to the other replicas.
+        self.engine.sender.send_uncommitted()
+
+        # Any change that remains may be unknown to its slot's new owner, so that slot is backfilled.
+        self.engine.receiver.use_owners(change.now)
+
+    def discard_unchecked_entries(self, change: MapChange) -> None:
+        """Free the space of hidden, possibly stale entries that no owner is going to confirm."""
+        self.engine.receiver.release_unchecked(change.now)
+
+    def restart_copying(self, change: MapChange) -> None:
+        """If slots have other holders, cancel the backfills and ask anew who has our entries.
+
+        Nodes that still lack entries will request a backfill again.
+        """
+        if change.has_new_holders:
+            self.engine.backfill.stop()
+            self.engine.visits.use_holders()
+
+    def fail_requests_to_departed_peers(self, change: MapChange) -> None:
+        """Stop waiting for answers from members that are no longer up."""
+        others_up = self.engine.view.others_up
+        self.engine.peers.give_up(lambda node: node not in others_up, change.now)
+
+    def update_quotas(self, change: MapChange) -> None:
+        """Recompute this node's share of each namespace's quota."""
+        self.engine.quotas.use_map()
+
+    def update_reconciler(self, change: MapChange) -> None:
+        """Update the members with which this node compares its persistent entries."""
+        self.engine.reconciler.use_map()
+
+    def announce_restored_entries(self, change: MapChange) -> None:
+        """Tell other holders about entries on this node that they were never sent."""
+        self.engine.returns.tick(change.now)
+
+    def commit_ledger(self, change: MapChange) -> None:
+        """Put the new map into the ledger's next header, and send a commit if one is due."""
+        self.engine.ledger_headers.use_map(change.new, self.engine.replica_state.incarnation)
+        self.engine.ledger_writer.tick(change.now)
+
+    # --- clients ----------------------------------------------------------------------------------
+
+    def open_or_close_gate(self, change: MapChange) -> None:
+        """Start or stop admitting data requests."""
+        self.update_gate()
+
+    def push_map_to_subscribers(self, change: MapChange) -> None:
+        """Send the map to the clients and members that have subscribed, unless they have it."""
+        if change.new.version != change.old.version:
+            self.subscribers.push_change(change.now)
