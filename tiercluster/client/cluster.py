@@ -24,14 +24,19 @@ from tiercluster.cluster.protocol.messages import (
     StatusQuery,
     WireError,
 )
-from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.cluster.protocol.node_status import (
+    NodeStatus,
+    SlotStatus,
+    decode_slot_status,
+    decode_status,
+)
 from tiercluster.cluster.protocol.routing import SlotRoute, holders
 from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.session import Pool, Session
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
-from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
+from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.operations.interface import Connection
 from tiercluster.operations.key_slots import slot_of
 from tiercluster.operations.operations import Operation
@@ -114,6 +119,17 @@ def _fetch_node_status(member: Member, deadline: float) -> Procedure[NodeStatus]
         return decode_status(request.result)
     except Unavailable:
         return NodeStatus()
+
+
+def fetch_slot_status(node: str, slot: int, deadline: float) -> Procedure[SlotStatus | None]:
+    """Ask a node for the states of one slot. Return None if it does not answer by the deadline."""
+    request = NodeOp(Kind.STATUS, node, StatusQuery(slot=slot))
+    request.until = deadline
+    try:
+        yield request
+    except (Unavailable, DeadlineExceeded):
+        return None
+    return decode_slot_status(request.result)
 
 
 def _describe_tiers(member: Member, node_status: NodeStatus) -> Iterator[TierStatus]:

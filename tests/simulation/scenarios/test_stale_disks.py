@@ -138,9 +138,8 @@ def test_a_replica_that_stops_without_knowing_that_it_is_out_of_sync_serves_noth
 ) -> None:
     cluster, key = stocked(make, "n3", "n2")
     paths = list(around(cluster.nodes[1], cluster.named("23")))
-    with patch.object(
-        cluster.nodes[1].core.map_steps, "apply"
-    ):  # as if a snapshot skipped these maps
+    # As if a snapshot skipped these maps.
+    with patch.object(cluster.nodes[1].core.map_steps, "apply"):
         for path in paths:
             cluster.network.cut(*path)
         cluster.delete(key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any, cast
 
 import click
@@ -11,9 +12,31 @@ from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.client.cluster import fetch_slot_status
 from tiercluster.client.setup import BaseClient, api_of, runner_of
+from tiercluster.cluster.protocol.node_status import SlotStatus
+from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
+from tiercluster.node.store.slot_states import BackfillState, IndexState, ValidationState
+from tiercluster.operations.key_slots import slot_of
 from tiercluster.tiermap import TIERS
+
+SLOT_STATUS_TIMEOUT_S = 1.0  # for each node, so that a dead one does not hold up the command
+
+# What the states of a slot mean to an operator. The three normal states are left out.
+STATE_DESCRIPTIONS: dict[str, str] = {
+    BackfillState.DUE: "lacks entries, and will copy them from another node",
+    BackfillState.POSTPONED: "lacks entries, and has no room for them",
+    BackfillState.PARTLY_POSTPONED: "lacks entries, and has room for only some of them",
+    IndexState.UNLOADED: "still reading its disk",
+    IndexState.WANTED: "still reading its disk, and requests are waiting",
+    IndexState.CHANGED: "still reading its disk, and changes are waiting",
+    IndexState.WANTED_AND_CHANGED: "still reading its disk, and requests and changes are waiting",
+    ValidationState.UNCHECKED: "hides older entries until the owner confirms them",
+    ValidationState.SUSPENDED: "hides older entries until it learns which have changed",
+    ValidationState.RESTORING: "restoring older entries that have not changed",
+    ValidationState.RESTORING_AFTER_BACKFILL: "restoring the last entries that have not changed",
+}
 
 
 @click.command()
@@ -27,7 +50,9 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     """Show whether KEY exists, where it is stored, and which nodes and tiers were skipped.
 
     The placement is computed from the hash ring and the tier map, so this also works for keys that
-    do not exist. An existing key is read, and its size shown. --json prints only the placement.
+    do not exist. An existing key is read, and its size shown. Keys are grouped into slots, and the
+    owner and each replica say whether their copy of the key's slot is complete and up to date.
+    --json prints only the placement and the states of the slot.
 
     \b
     Example:
@@ -37,8 +62,10 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         placement = client.explain(key)
         item = None if as_json else _describe(cast("BaseClient[Any]", client), key)
+        slot = slot_of(api_of(client).space.encode_key(key))
+        slot_statuses = _fetch_slot_statuses(client, slot, placement)
     if as_json:
-        print_json(_document(key, placement))
+        print_json(_document(key, placement) | _slot_document(slot, slot_statuses))
         return
     click.echo(_found(key, item, placement))
     if item is not None:
@@ -47,6 +74,10 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
     click.echo()
     print_table(("tier", "stored in"), _rows(placement))
+    if slot_statuses:
+        click.echo()
+        state_rows = [(node, _describe_states(status)) for node, status in slot_statuses.items()]
+        print_table(("node", f"state of slot {slot}"), state_rows)
     if placement.hosts or placement.zones:
         click.echo()
         print_table(("held by", "host", "zone"), _domains(placement))
@@ -62,6 +93,39 @@ def _describe(client: BaseClient[Any], key: str) -> Description | None:
     """
     found: Description | None = runner_of(client)(api_of(client).describe(key))
     return found
+
+
+def _fetch_slot_statuses(
+    client: BaseClient[Any], slot: int, placement: Any
+) -> dict[str, SlotStatus | None]:
+    """Ask the owner and each replica for the states of a slot. A silent node maps to None."""
+    if not placement.owner:
+        return {}
+
+    run = runner_of(client)
+    statuses = {}
+    for node in (placement.owner, *placement.copies):
+        deadline = monotonic() + SLOT_STATUS_TIMEOUT_S
+        statuses[node] = run(fetch_slot_status(node, slot, deadline))
+    return statuses
+
+
+def _describe_states(status: SlotStatus | None) -> str:
+    """Say in words what a node has reported about a slot."""
+    if status is None:
+        return "unknown: the node did not answer"
+
+    states = status.backfill, status.index, status.validation
+    problems = [STATE_DESCRIPTIONS[state] for state in states if state in STATE_DESCRIPTIONS]
+    if not problems:
+        return "complete and up to date"
+    return "; ".join(problems)
+
+
+def _slot_document(slot: int, statuses: dict[str, SlotStatus | None]) -> dict[str, Any]:
+    """Return the fields of the JSON output that describe the key's slot."""
+    states = {node: asdict(status) if status else None for node, status in statuses.items()}
+    return {"slot": slot, "slot_states": states}
 
 
 def _found(key: str, item: Description | None, placement: Any) -> str:

@@ -974,9 +974,11 @@ class StatusQuery(Fields):
     Attributes:
         brief: Report only ``id``, ``leader`` and ``quorum``, which map subscribers poll every
             second.
+        slot: Report only the `SlotStatus` of this slot, in place of the node's status.
     """
 
     brief: bool = False
+    slot: int | None = None
 
 
 @message

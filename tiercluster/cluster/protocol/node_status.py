@@ -105,7 +105,23 @@ class NodeStatus:
         return self.counters.get(counter, 0)
 
 
+@dataclass(frozen=True, slots=True)
+class SlotStatus:
+    """The states of one slot on one node, as values of the enums in `node/store/slot_states.py`.
+
+    Attributes:
+        backfill: Whether the node lacks entries of the slot.
+        index: Whether the node has read the index of the slot's persistent entries from its disk.
+        validation: Whether the node hides entries of the slot because they may be outdated.
+    """
+
+    backfill: str = ""
+    index: str = ""
+    validation: str = ""
+
+
 _FORM = by_name(NodeStatus)
+_SLOT_FORM = by_name(SlotStatus)
 
 
 def encode_status(status: NodeStatus) -> Report:
@@ -124,4 +140,19 @@ def decode_status(result: object) -> NodeStatus:
         status: NodeStatus = _FORM.unpack(decode_plain(result.data))
     except ValueError as error:
         raise ProtocolError(f"cannot decode a status: {error}") from None
+    return status
+
+
+def encode_slot_status(status: SlotStatus) -> Report:
+    return Report(cbor2.dumps(_SLOT_FORM.plain(status)))
+
+
+def decode_slot_status(result: object) -> SlotStatus:
+    """Decode the answer to a `StatusQuery` for a slot, raising ProtocolError if it is malformed."""
+    if not isinstance(result, Report):
+        raise ProtocolError("the answer is not the status of a slot")
+    try:
+        status: SlotStatus = _SLOT_FORM.unpack(decode_plain(result.data))
+    except ValueError as error:
+        raise ProtocolError(f"cannot decode the status of a slot: {error}") from None
     return status

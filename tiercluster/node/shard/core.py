@@ -33,7 +33,11 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK, HANDOFF_STUCK_S
+from tiercluster.cluster.protocol.node_status import (
+    AWAITS_DISK,
+    HANDOFF_STUCK_S,
+    encode_slot_status,
+)
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -78,6 +82,7 @@ from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingL
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import work_of
+from tiercluster.node.store.slot_states import status_of_slot
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import TierMap
 
@@ -319,10 +324,18 @@ class ShardCore:
             case Route.CONTROL:
                 self._pass_to_control(origin, request, now)
             case _ if isinstance(request.fields, StatusQuery):
-                status = self.reports.brief() if request.fields.brief else self.status(now)
+                status = self._answer_status_query(request.fields, now)
                 self._replies.send(origin, Status.OK, status, b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)
+
+    def _answer_status_query(self, query: StatusQuery, now: float) -> Result:
+        """Return the status of one slot, a brief status of this node, or its full status."""
+        if query.slot is not None:
+            return encode_slot_status(status_of_slot(self.engine.store, query.slot))
+        if query.brief:
+            return self.reports.brief()
+        return self.status(now)
 
     def _answer_peer(self, origin: Origin, request: Request, now: float) -> None:
         match request.fields:

@@ -15,6 +15,7 @@ from tiercluster.cluster.protocol.messages import SlotHistory
 from tiercluster.node.common.effects import LinkPeers
 from tiercluster.node.peers.membership.heartbeats import Heartbeats
 from tiercluster.node.peers.membership.slots import SlotOwnership
+from tiercluster.node.store.slot_states import check_slot_states
 from tiercluster.tiermap import MapState, NodeState, TierMap
 
 from .engine import ShardEngine
@@ -136,6 +137,8 @@ class MapSteps:
             # The gate needs the seal and the incarnation. The push needs only the view.
             self.open_or_close_gate,
             self.push_map_to_subscribers,
+            # Last, so that it sees the result of all other steps.
+            self.check_slots,
         )
 
     # --- stopping and resuming --------------------------------------------------------------------
@@ -228,7 +231,7 @@ class MapSteps:
         self._history_at_last_join = history
 
     def note_tier_outages(self, change: MapChange) -> None:
-        """Have the store work out which slots lack entries, now that tiers have left or returned."""
+        """Work out which slots lack entries, now that tiers may have failed or returned."""
         self.engine.store.watch_tiers()
 
     def update_second_copies(self, change: MapChange) -> None:
@@ -318,7 +321,7 @@ class MapSteps:
         # In the slots that this node now owns, it resends the changes to the other replicas.
         self.engine.sender.send_uncommitted()
 
-        # Any change that remains may be unknown to its slot's new owner, so that slot is backfilled.
+        # A slot's new owner may not know a change that remains, so such a slot is backfilled.
         self.engine.receiver.use_owners(change.now)
 
     def discard_unchecked_entries(self, change: MapChange) -> None:
@@ -366,3 +369,9 @@ class MapSteps:
         """Send the map to the clients and members that have subscribed, unless they have it."""
         if change.new.version != change.old.version:
             self.subscribers.push_change(change.now)
+
+    # --- invariants -------------------------------------------------------------------------------
+
+    def check_slots(self, change: MapChange) -> None:
+        """Stop the node if a bug has left any slot in an illegal state."""
+        check_slot_states(self.engine.store)

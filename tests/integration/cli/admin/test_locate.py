@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from math import inf
 
 import pytest
 
@@ -13,6 +14,10 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.cli.conftest import Run
 from tiercluster import Client
+from tiercluster.cli.admin.locate import STATE_DESCRIPTIONS
+from tiercluster.node.store.slot_states import LEGAL_STATES
+from tiercluster.operations.key_slots import slot_of
+from tiercluster.values.keys import encode_key, namespaced_key
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -22,6 +27,8 @@ from tiercluster.values.serialization import (
 )
 
 KEY = "user:42"  # its preference is n2, n3, n1
+SLOT = slot_of(namespaced_key(b"", encode_key(KEY)))
+HEALTHY = {"backfill": "complete", "index": "loaded", "validation": "current"}
 
 
 @pytest.fixture
@@ -43,7 +50,28 @@ def test_locate_prints_the_document_of_the_contract(run: Run, served: ServedClus
         "preference": ["n2", "n3", "n1"],
         "tiers": {"hot": "n2/hot", "warm": "n2/warm", "cold": None},
         "version": served.map.version,
+        "slot": SLOT,
+        "slot_states": {"n2": HEALTHY, "n3": HEALTHY},
     }
+
+
+def test_locate_shows_the_state_of_the_slot_on_each_holder(run: Run, served: ServedCluster) -> None:
+    served["n3"].core.engine.store.completeness.postpone([SLOT], until=inf)
+    rows = [line.split(maxsplit=1) for line in run("locate", KEY).out.splitlines()]
+    assert ["n2", "complete and up to date"] in rows
+    assert ["n3", "lacks entries, and has no room for them"] in rows
+    assert run("locate", KEY, "--json").json["slot_states"]["n3"]["backfill"] == "postponed"
+
+
+@pytest.mark.slow
+def test_locate_says_which_holder_does_not_answer(run: Run, served: ServedCluster) -> None:
+    served.kill("n3")
+    rows = [line.split(maxsplit=1) for line in run("locate", KEY).out.splitlines()]
+    assert ["n3", "unknown: the node did not answer"] in rows
+
+
+def test_locate_has_words_for_every_state_but_the_normal_ones() -> None:
+    assert set(LEGAL_STATES) - set(STATE_DESCRIPTIONS) == set(HEALTHY.values())
 
 
 @pytest.mark.slow
