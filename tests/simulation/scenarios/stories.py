@@ -29,8 +29,9 @@ from tests.simulation.worlds.limping import keep_busy
 from tiercluster.cluster.protocol.messages import OpKind, ReplicaGet, Replicate, Request
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import TierclusterError
+from tiercluster.node.common.tier_index import HOT
 from tiercluster.node.peers.replication.stream import keeps_in
-from tiercluster.node.store.tiers.entry import HOT, UNCHECKED
+from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import TIERS, Command, MapState, Member, Tier, TierMap
 
@@ -317,7 +318,7 @@ class Story:
         for number in range(MAX_FILLERS):
             places = product(self._cluster.nodes, map(self._encoded, self._keys))
             copies = [internals.visible(node, key) for node, key in places]
-            if not any(copy is not None and copy.place == HOT for copy in copies):
+            if not any(copy is not None and copy.tier_index == HOT for copy in copies):
                 return
             self._cluster.store(f"filler{number}-", count=1, size=SMALL, persist=False)
         raise AssertionError("the values stay in the hot tier")
