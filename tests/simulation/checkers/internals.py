@@ -271,7 +271,7 @@ def watch_ledger(
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
     """Call ``declined`` with the key of each copy that a full disk does not take."""
-    intake = core.engine.receiver._intake
+    intake = core.engine.receiver.intake
     take = intake.take
 
     def watched_take(record: Record, *rest: Any) -> None:

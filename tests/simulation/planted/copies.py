@@ -40,7 +40,7 @@ def _in_any_order(original: Any) -> Any:
 def _only_says_backfilled(
     self: Backfill, node: str, slots: tuple[int, ...], loss_number: int
 ) -> None:
-    self._sender.backfilled(node, slots, loss_number)
+    self.sender.backfilled(node, slots, loss_number)
 
 
 def _from_anybody(original: Any) -> Any:

@@ -67,8 +67,8 @@ def _drops_in_silence(self: Tiering, allowed_bytes: int, reason: str) -> None:
 
 def _only_in_memory(original: Any) -> Any:
     def place_copy(self: Tiering, record: Any, slot: int, *rest: Any) -> None:
-        if len(record.value) > self._store.hot.largest:
-            self._store.forget(record.key, slot)
+        if len(record.value) > self.store.hot.largest:
+            self.store.forget(record.key, slot)
         else:
             original(self, record, slot, *rest)
 
@@ -77,7 +77,7 @@ def _only_in_memory(original: Any) -> Any:
 
 def _unknown_is_absent(original: Any) -> Any:
     def touch(self: Verbs, asked: Any, slots: Any, *rest: Any) -> Any:
-        if self._store.completeness.incomplete.isdisjoint(slots):
+        if self.store.completeness.incomplete.isdisjoint(slots):
             return original(self, asked, slots, *rest)
         return OK, Flags((False,) * len(slots)), b""
 

@@ -22,7 +22,7 @@ def _keeps_the_rest(original: Any) -> Any:
     """Treat entries that the owner has neither sent nor confirmed as unchanged."""
 
     def apply(self: ReplicationReceiver, message: Any, *rest: Any) -> None:
-        index = self._store.packed.index
+        index = self.store.packed.index
         original(self, message, *rest)
         for slot in message.backfilled:
             rows = index.entries(slot, ALL_KEY_HASHES)

@@ -19,7 +19,7 @@ from .planting import Bug, only, set_to, wrapped
 
 def _forgets_its_disk(original: Any) -> Any:
     def close(self: Any, now: float) -> Any:
-        self._startup.undecided = None
+        self.startup.undecided = None
         return original(self, now)
 
     return close

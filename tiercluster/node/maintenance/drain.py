@@ -72,24 +72,24 @@ class _Drain:
     reported_at: float | None = None
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Drains(Job):
     """Carries out, in the shard, the drains that the map orders for this node's tiers."""
 
-    _view: MapView
-    _store: EntryStore
-    _tiering: Tiering
-    _writer: BlockWriter
-    _queue: ColdQueue
-    _replicas: ReplicationSender
-    _parts: Replicator
-    _rows: Reconciler
-    _outbox: Outbox
-    _background: BackgroundBudget
+    view: MapView
+    store: EntryStore
+    tiering: Tiering
+    block_writer: BlockWriter
+    cold_queue: ColdQueue
+    sender: ReplicationSender
+    part_replicator: Replicator
+    reconciler: Reconciler
+    outbox: Outbox
+    background: BackgroundBudget
 
     def __post_init__(self) -> None:
-        self._tier_health = self._store.tier_health
-        self._throttle = self._background.throttle()
+        self._tier_health = self.store.tier_health
+        self._throttle = self.background.throttle()
         self._is_moving = False  # whether the last step has moved entries
         self._drains: dict[TierIndex, _Drain] = {}
         self._closed_with = 0  # the number of entries that tiers still held when closed
@@ -113,9 +113,9 @@ class Drains(Job):
         No drain runs while the entries are still needed here: before the handover of a fully
         drained node, during a stop, or while the map describes an earlier process of this node.
         """
-        me = self._view.me
-        is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
-        is_needed |= self._view.map.is_stopped or self._store.is_sealed
+        me = self.view.me
+        is_needed = self.view.is_of_predecessor or (me is not None and me.is_going)
+        is_needed |= self.view.map.is_stopped or self.store.is_sealed
         if me is None or all(record.admin is not AdminState.DRAINING for record in me.tiers):
             self._lost_reported = None
         elif self._lost_reported is None:
@@ -139,18 +139,18 @@ class Drains(Job):
         Values that other members have evicted to make room for this node's copies count, too. Any
         increase during a drain is reported to the operator as left behind.
         """
-        left = self._store.left
-        counts = self._store.parts.counts
+        left = self.store.left
+        counts = self.store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
         entries = left["unreadable"] + left["tier_lost"]
-        rows = self._store.ledger_index.counts["lost_in_handover"]
+        rows = self.store.ledger_index.counts["lost_in_handover"]
         return entries + rows + parts - self._closed_with
 
     def _evacuation(self, tier_index: TierIndex) -> Evacuation | None:
         """Return the task that empties a memory tier; None for cold, which relies on replicas."""
         if tier_index == HOT:
-            return HotEvacuation(self._store, self._tiering)
-        return WarmEvacuation(self._store, self._writer) if tier_index == WARM else None
+            return HotEvacuation(self.store, self.tiering)
+        return WarmEvacuation(self.store, self.block_writer) if tier_index == WARM else None
 
     def held_up(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
@@ -172,7 +172,7 @@ class Drains(Job):
         self._is_forgetting = False
         for tier_index, local in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             if local.closed_generation is None:
-                if self._tier_health.is_drained(tier_index) and not self._view.is_of_predecessor:
+                if self._tier_health.is_drained(tier_index) and not self.view.is_of_predecessor:
                     self._close_tier(tier_index, lambda at: None, now)
                 continue
             if self._remove_closed_entries(tier_index):
@@ -197,15 +197,15 @@ class Drains(Job):
         if drain.work is None or self._is_moved(drain) or not self._throttle.allows(now):
             return
         if drain.work.moved:
-            self._background.progress.advance(
-                ("tier", drain.tier_index), self._store.count(drain.tier_index)
+            self.background.progress.advance(
+                ("tier", drain.tier_index), self.store.count(drain.tier_index)
             )
         step = self._throttle.step(now)
         if drain.tier_index == WARM:  # its blocks leave whole, and only when the disk has answered
             drain.work.step(step.size_bytes, now)
             self._throttle.spend(work_of(step.size_bytes), now)
             return
-        hot = self._store.hot.policy
+        hot = self.store.hot.policy
         had_bytes = hot.size_bytes
         had_entries = hot.count
         entry_bytes = had_bytes // had_entries if had_entries else step.size_bytes
@@ -240,15 +240,15 @@ class Drains(Job):
         This is False while entries are being moved, and if this node does not serve or has no
         replicas.
         """
-        me = self._view.me
+        me = self.view.me
         if me is None or not me.serves or not self._has_replicas:
             return False
-        return self._is_moved(drain) and self._store.count(drain.tier_index) > 0
+        return self._is_moved(drain) and self.store.count(drain.tier_index) > 0
 
     @property
     def _has_replicas(self) -> bool:
         """Whether other members store this node's data too, as replicas or to replace its disk."""
-        return self._view.map.copies > 1 or self._view.node in self._view.map.unplaced
+        return self.view.map.copies > 1 or self.view.node in self.view.map.unplaced
 
     def _has_turn(self, drain: _Drain) -> bool:
         """Whether this drain is next: no other serving member is leaving or began one earlier.
@@ -256,8 +256,8 @@ class Drains(Job):
         Drains finish one at a time, so that two nodes never each discard entries in reliance on the
         other's copy.
         """
-        me = self._view.me
-        leaving = self._replicas.contact.handing_over
+        me = self.view.me
+        leaving = self.sender.contact.handing_over
         assert me is not None
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
         # 2. Each node hears from the other that it lacks nothing.
@@ -270,7 +270,7 @@ class Drains(Job):
                 record.admin is AdminState.DRAINING and (record.since_version, member.id) < mine
                 for record in member.tiers
             )
-            for member in self._view.map.serving
+            for member in self.view.map.serving
             if member is not me
         )
 
@@ -280,13 +280,13 @@ class Drains(Job):
         Replication must be running, all other serving members must be fully synced and in sync with
         this node, and it must be this drain's turn.
         """
-        me = self._view.me
-        fully_synced_in = self._replicas.contact.fully_synced_in
-        others = [member for member in self._view.map.serving if member is not me]
-        are_in_sync = all(self._view.node not in member.out_of_sync for member in others)
+        me = self.view.me
+        fully_synced_in = self.sender.contact.fully_synced_in
+        others = [member for member in self.view.map.serving if member is not me]
+        are_in_sync = all(self.view.node not in member.out_of_sync for member in others)
         versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
-        have_all = are_in_sync and versions == {self._view.version}
-        return self._replicas.is_on and have_all and self._has_turn(drain)
+        have_all = are_in_sync and versions == {self.view.version}
+        return self.sender.is_on and have_all and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for parts of large values to be copied.
@@ -294,8 +294,8 @@ class Drains(Job):
         A drain of the disk waits until the parts are on members that stay. It abandons those that
         no member accepts only if there are no replicas or no other live members.
         """
-        is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
-        return drain.tier_index != COLD or not (self._parts.pending or is_stuck)
+        is_stuck = self.part_replicator.stranded and self._has_replicas and self.view.others_up
+        return drain.tier_index != COLD or not (self.part_replicator.pending or is_stuck)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
         """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.
@@ -311,7 +311,7 @@ class Drains(Job):
         is_given_up = record is not None and record.reason == GIVEN_UP
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
         if (
-            drain.tier_index == COLD and self._rows.lacking
+            drain.tier_index == COLD and self.reconciler.lacking
         ):  # a complete slot may lack an evicted row
             is_safe = False
         if not (
@@ -320,18 +320,18 @@ class Drains(Job):
             or now > drain.readable_at + OUTAGE_S
         ):
             return
-        is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_given_up
+        is_handed_over = self.view.me is not None and self.view.me.handed_over and not is_given_up
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
             return
         moved = drain.work.moved if drain.work else 0
-        left = self._store.count(drain.tier_index)
-        are_copied = is_safe and not self._store.completeness.passed_over
-        if is_handed_over or (drain.tier_index == COLD and self._replicas.is_on and are_copied):
+        left = self.store.count(drain.tier_index)
+        are_copied = is_safe and not self.store.completeness.passed_over
+        if is_handed_over or (drain.tier_index == COLD and self.sender.is_on and are_copied):
             moved = moved + left
             left = 0
         if drain.tier_index == COLD:
-            sole = self._parts.sole_parts
-            moved = moved + len(self._store.parts) - sole
+            sole = self.part_replicator.sole_parts
+            moved = moved + len(self.store.parts) - sole
             left = left + sole
         cold = self._drains.get(COLD, drain)  # an unfinished drain of cold reports the losses
         if self._lost_reported is not None and (cold is drain or cold.done):
@@ -342,10 +342,10 @@ class Drains(Job):
 
     def _close_tier(self, tier_index: TierIndex, then: Callable[[float], None], now: float) -> None:
         """Discard a tier's entries and stop using it. ``then`` is called once it is closed."""
-        self._closed_with += self._store.count(tier_index)
-        self._store.abandon(tier_index)
+        self._closed_with += self.store.count(tier_index)
+        self.store.abandon(tier_index)
         self._tier_health.close(tier_index)
-        self._store.watch_tiers()
+        self.store.watch_tiers()
         if tier_index == COLD:
             self._close_store(then, now)
         else:
@@ -361,18 +361,18 @@ class Drains(Job):
 
         def closed(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
-                self._queue.submit(ColdKill, lambda outcome, at: then(at), now)
+                self.cold_queue.submit(ColdKill, lambda outcome, at: then(at), now)
             else:
                 then(now)
 
-        self._queue.submit(partial(ColdOpen, wipe=True), _ignore, now)
-        self._queue.submit(ColdClose, closed, now)
+        self.cold_queue.submit(partial(ColdOpen, wipe=True), _ignore, now)
+        self.cold_queue.submit(ColdClose, closed, now)
 
     def _report(self, drain: _Drain, now: float) -> None:
         """Send the drain's result to the control worker, which proposes `Drained`."""
         drain.reported_at = now
         assert drain.done is not None
-        self._outbox.control(drain.done)
+        self.outbox.control(drain.done)
 
     def _reopen_if_called_off(self, tier_index: TierIndex, now: float) -> None:
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
@@ -382,7 +382,7 @@ class Drains(Job):
             self._tier_health.reopen(tier_index)
         elif not self._is_opening:
             self._is_opening = True
-            self._queue.submit(partial(ColdOpen, wipe=True), self._opened, now)
+            self.cold_queue.submit(partial(ColdOpen, wipe=True), self._opened, now)
 
     def _opened(self, outcome: ColdResult, now: float) -> None:
         """Finish reopening the cold tier, and trip its breaker if the store did not open."""
@@ -400,12 +400,12 @@ class Drains(Job):
         """
         if tier_index != HOT:
             return True
-        policy = self._store.hot.policy
+        policy = self.store.hot.policy
         for _ in range(FORGET_A_TICK):
             if not policy.count:
                 return True
             key = policy.keys[policy.victim()]
-            self._store.directory.remove(key, slot_of(key))
+            self.store.directory.remove(key, slot_of(key))
         return False
 
 

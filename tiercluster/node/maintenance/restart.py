@@ -128,7 +128,7 @@ _SERVING = _Phase.SERVING
 _OVER = _Phase.OVER
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
@@ -137,17 +137,17 @@ class Shutdown(Job):
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
-    _store: EntryStore
-    _tiering: Tiering
-    _writer: BlockWriter
-    _queue: ColdQueue
-    _sweep: ExpirySweep
-    _process_id: str
-    _wall: WallClock
-    _startup: Startup
-    _headers: LedgerHeaders
-    _ledger_writer: LedgerWriter
-    _outbox: Outbox
+    store: EntryStore
+    tiering: Tiering
+    block_writer: BlockWriter
+    cold_queue: ColdQueue
+    sweep: ExpirySweep
+    process_id: str
+    wall: WallClock
+    startup: Startup
+    ledger_headers: LedgerHeaders
+    ledger_writer: LedgerWriter
+    outbox: Outbox
 
     def __post_init__(self) -> None:
         self._phase = _Phase.SERVING
@@ -188,7 +188,7 @@ class Shutdown(Job):
             unsettled: The keys of such changes, by slot.
         """
         self._unsettled = unsettled
-        store = self._store
+        store = self.store
         slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
         owned = frozenset(slot for slot in slots if store.owned[slot])
         lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
@@ -204,8 +204,8 @@ class Shutdown(Job):
 
         `Startup` then resumes from the entries in memory.
         """
-        self._store.unseal()
-        self._startup.in_memory = self.holding, self._unreplicated
+        self.store.unseal()
+        self.startup.in_memory = self.holding, self._unreplicated
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
@@ -223,7 +223,7 @@ class Shutdown(Job):
 
     def _is_late(self, now: float) -> bool:
         """Whether saving has made no progress for the grace period. Progress restarts it."""
-        written = self._writer.written + self._ledger_writer.commits
+        written = self.block_writer.written + self.ledger_writer.commits
         moved = (sum(work.moved for work in self._work), written)
         if moved != (self._moved, self._written):
             self._moved, self._written = moved
@@ -239,9 +239,9 @@ class Shutdown(Job):
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
-            case _Phase.SWEEPING if self._startup.is_reading(now):
+            case _Phase.SWEEPING if self.startup.is_reading(now):
                 self._deadline = now + self._grace_s
-            case _Phase.SWEEPING if self._startup.is_opening and not self._is_late(now):
+            case _Phase.SWEEPING if self.startup.is_opening and not self._is_late(now):
                 pass
             case _Phase.SWEEPING:
                 self._sweep_some(now)
@@ -253,9 +253,9 @@ class Shutdown(Job):
     def _sweep_some(self, now: float) -> None:
         """Remove expired entries from the next slots, so that no time is spent on saving them."""
         for _ in range(SWEEP_A_TICK):
-            self._sweep.sweep_slot(now)
+            self.sweep.sweep_slot(now)
         self._swept += SWEEP_A_TICK
-        if not self._store.is_disk_writable:
+        if not self.store.is_disk_writable:
             self._close(now)
         elif self._swept >= SLOTS:
             self._begin_to_move()
@@ -264,8 +264,8 @@ class Shutdown(Job):
         """Start to move the entries of both memory tiers to disk, where they survive the exit."""
         self._phase = _Phase.MOVING
         self._work = [
-            HotEvacuation(self._store, self._tiering),
-            WarmEvacuation(self._store, self._writer),
+            HotEvacuation(self.store, self.tiering),
+            WarmEvacuation(self.store, self.block_writer),
         ]
 
     def _move_some(self, now: float) -> None:
@@ -273,17 +273,21 @@ class Shutdown(Job):
         for work in self._work:
             work.step(STOP_STEP_BYTES, now)
         is_done = all(work.is_done for work in self._work)
-        if is_done or self._is_late(now) or not self._store.is_disk_writable:
+        if is_done or self._is_late(now) or not self.store.is_disk_writable:
             self._phase = _Phase.FLUSHING
 
     def _flush(self, now: float) -> None:
         """Close the store once all pending writes are on disk, or can no longer be expected."""
-        store = self._store
-        if self._is_late(now) or not self._store.is_disk_writable:
+        store = self.store
+        if self._is_late(now) or not self.store.is_disk_writable:
             self._close(now)
         elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
-        elif not self._writer.is_busy and self._queue.is_empty and self._ledger_writer.is_flushed:
+        elif (
+            not self.block_writer.is_busy
+            and self.cold_queue.is_empty
+            and self.ledger_writer.is_flushed
+        ):
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
@@ -293,13 +297,13 @@ class Shutdown(Job):
         have exceeded the limit. The log must shrink before its index is saved, or the disk would
         stay too full until the next start.
         """
-        packed = self._store.packed
-        budget = self._store.budget
+        packed = self.store.packed
+        budget = self.store.budget
         is_over = budget.is_shared and budget.used_bytes > budget.capacity
         if not (is_over and budget.log_bytes > budget.log_target):
             self._close(now)
         elif not packed.unreleased:  # else live entries could go in place of dead ones
-            self._writer.make_way_for_files(now)
+            self.block_writer.make_way_for_files(now)
 
     def _close(self, now: float) -> None:
         """Close the disk store, saving its index and a clean-shutdown marker if possible.
@@ -307,19 +311,19 @@ class Shutdown(Job):
         Afterwards, tell the control worker how many entries were saved and how many were lost.
         """
         self._phase = _Phase.CLOSING
-        self._ledger_writer.stop()
-        store = self._store
+        self.ledger_writer.stop()
+        store = self.store
         marker, index = self._to_save(now)
-        on_disk = self._startup.entries or store.log.count + self._in_ledger
-        entries = on_disk if marker or self._startup.has_crashed else 0
-        held = store.held + store.left.total() - self._left_before + self._startup.entries
+        on_disk = self.startup.entries or store.log.count + self._in_ledger
+        entries = on_disk if marker or self.startup.has_crashed else 0
+        held = store.held + store.left.total() - self._left_before + self.startup.entries
 
         def closed(outcome: ColdResult, now: float) -> None:
             saved = 0 if isinstance(outcome, Failure) else entries
             if isinstance(outcome, ColdWritten):
                 saved -= store.log.evict(min(outcome.oldest, store.log.end))
             has_marker = marker is not None and not isinstance(outcome, Failure)
-            missed_changes = self._startup.missed_changes
+            missed_changes = self.startup.missed_changes
             if new := self._missed_changes(now):
                 missed_changes = new._replace(has_marker=has_marker)
                 saved = saved if has_marker else self._in_ledger
@@ -333,21 +337,23 @@ class Shutdown(Job):
                 saved, lost, complete_in, is_replicated, encoded, losses, has_marker
             )
             self._phase = _Phase.OVER
-            self._outbox.control(self.closed)
+            self.outbox.control(self.closed)
 
         # A disk that hangs is not awaited twice: `docker stop` kills the process after 10 s.
         stalled_s = now - (self._deadline - self._grace_s)
         deadline_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + len(index) / SLOWEST_BYTES_PER_S
-        self._queue.submit(partial(ColdClose, marker=marker, index=index), closed, now, deadline_s)
+        self.cold_queue.submit(
+            partial(ColdClose, marker=marker, index=index), closed, now, deadline_s
+        )
 
     def _missed_changes(self, now: float) -> MissedChanges | None:
         """Return what the next process needs to resume the ledger, if it is to do so."""
-        header = self._headers.make(now)
-        has_ledger = any(self._ledger_writer.commits_on_disk) and not self._startup.is_undecided
+        header = self.ledger_headers.make(now)
+        has_ledger = any(self.ledger_writer.commits_on_disk) and not self.startup.is_undecided
         if not (header and has_ledger and header.map.keeps_missed_changes):
             return None
         return MissedChanges.of(
-            self._store, header.encoded, self._process_id, self.holding.owned, now
+            self.store, header.encoded, self.process_id, self.holding.owned, now
         )
 
     @property
@@ -359,7 +365,7 @@ class Shutdown(Job):
 
     @property
     def _in_ledger(self) -> int:
-        return max(0, self._store.ledger_index.row_count - len(self._store.ledger_index.pending))
+        return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
 
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
         """Return the clean-stop marker and the index to write when the store is closed.
@@ -371,13 +377,13 @@ class Shutdown(Job):
             The pair, or (None, b"") if cold is unreadable or the ledger is not up to date. The next
             process then starts as after a crash.
         """
-        store = self._store
+        store = self.store
         holding = self.holding
         cold = store.tier_health.tiers[COLD]
-        found = self._startup.undecided
+        found = self.startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
-        is_unopened = self._startup.is_opening or self._startup.has_crashed
-        if is_unopened or self._ledger_writer.has_stale_rows:
+        is_unopened = self.startup.is_opening or self.startup.has_crashed
+        if is_unopened or self.ledger_writer.has_stale_rows:
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
@@ -391,10 +397,10 @@ class Shutdown(Job):
             else filter(store.completeness.may_lack, range(SLOTS))
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
-        marker = holding.incarnation or self._process_id, store.tier_health.generation(COLD)
-        header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
+        marker = holding.incarnation or self.process_id, store.tier_health.generation(COLD)
+        header = Header.of(store, holding.encode(), self.wall.stamp(now), self._unsettled)
         logs = [*map(plain_log, self._logs)]
-        header = header._replace(commits=self._ledger_writer.commits_on_disk, logs=logs)
+        header = header._replace(commits=self.ledger_writer.commits_on_disk, logs=logs)
         return marker, saved(store, header, self._unreplicated)
 
 
@@ -501,7 +507,7 @@ class _OpenedDisk:
         return Holding.decode(self.header.holding)
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Startup(Job):
     """Opens the cold store, and decides whether the entries saved there may be served.
 
@@ -513,16 +519,16 @@ class Startup(Job):
             cluster was stopped.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _queue: ColdQueue
-    _wall: WallClock
-    _outbox: Outbox
-    _replica_state: ReplicaState
-    _sender: ReplicationSender
-    _receiver: ReplicationReceiver
-    _peering: Peering
-    _ledger_writer: LedgerWriter
+    view: MapView
+    store: EntryStore
+    cold_queue: ColdQueue
+    wall: WallClock
+    outbox: Outbox
+    replica_state: ReplicaState
+    sender: ReplicationSender
+    receiver: ReplicationReceiver
+    peering: Peering
+    ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
         self.state = DiskState.DECIDED  # until `begin`
@@ -536,7 +542,7 @@ class Startup(Job):
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.missed_changes: MissedChanges | None = None
-        self._opens_as = self._view.process_id
+        self._opens_as = self.view.process_id
         self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.
@@ -560,7 +566,7 @@ class Startup(Job):
         that nobody can read. See `control/lifecycle.py`.
         """
         is_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
-        return is_closed and not (self._view.incarnation or self._store.is_sealed)
+        return is_closed and not (self.view.incarnation or self.store.is_sealed)
 
     @property
     def is_late(self) -> bool:
@@ -576,7 +582,7 @@ class Startup(Job):
         self._opens_as += WITH_MISSED_CHANGES
         ledger = self.missed_changes.ledger
         then = holding_in(ledger.header).map
-        self._outbox.control(
+        self.outbox.control(
             MissedChangesFound(then, tuple(ledger.processes), self.missed_changes.has_marker)
         )
 
@@ -584,14 +590,14 @@ class Startup(Job):
         """Ask the cold process to open the store, keeping its contents."""
         self.state = DiskState.OPENING
         self._reopen_at = inf
-        self._outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._opens_as))
+        self.outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._opens_as))
 
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
         if self.state is DiskState.MISSING and not self.is_awaited:
             failure, self._failure = self._failure, None
             if failure is not None:
-                self._store.tier_health.trip(COLD, failure, now)
+                self.store.tier_health.trip(COLD, failure, now)
         elif now >= self._reopen_at:
             self.begin()
 
@@ -610,13 +616,13 @@ class Startup(Job):
         On a busy host that takes many seconds, which say nothing about the disk.
         """
         self._reads_until = now + PROCESS_START_S
-        self._outbox.control(ColdAwaited(self._reads_until))
+        self.outbox.control(ColdAwaited(self._reads_until))
 
     def process_started(self, timeout_s: float, now: float) -> None:
         """Give the disk ``timeout_s`` to respond, now that the cold process is running."""
         if self.is_opening:
             self._reads_until = 0.0
-            self._outbox.control(ColdAwaited(now + timeout_s))
+            self.outbox.control(ColdAwaited(now + timeout_s))
 
     def marker_found(self, size_bytes: int, now: float) -> None:
         """Delay joining the cluster while the disk store reads the index of a clean shutdown.
@@ -626,7 +632,7 @@ class Startup(Job):
         if self.is_reading(now):  # a further attempt
             return
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
-        self._outbox.control(ColdAwaited(self._reads_until))
+        self.outbox.control(ColdAwaited(self._reads_until))
 
     def held_up(self, seconds: float) -> None:
         """Extend the timeout for reading the saved index by the length of a process pause."""
@@ -647,10 +653,10 @@ class Startup(Job):
         disk.
         """
         self._attempts_left -= 1
-        if self._attempts_left <= 0 or self._replica_state.incarnation:
+        if self._attempts_left <= 0 or self.replica_state.incarnation:
             self._give_up(Failure(FailureKind.DEAD, died.reason), now)
             if not self.is_awaited:
-                self._queue.receive(died, now)
+                self.cold_queue.receive(died, now)
         else:
             self.begin()
 
@@ -670,7 +676,7 @@ class Startup(Job):
         self.state = DiskState.MISSING
         self._reopen_at = now + REOPEN_S
         self._failure = failure
-        self._outbox.control(
+        self.outbox.control(
             ColdReady(keepable=False, incarnation="", generation=0, failure=failure)
         )
         self.tick(now)
@@ -688,7 +694,7 @@ class Startup(Job):
     def _opened_late(self, opened: ColdOpened, now: float) -> None:
         """Keep only the ledger of a store that opens after the missed changes were applied."""
         found = _ledger_in(opened)
-        if found is None or found.commit not in range(*self._ledger_writer.commits_on_disk):
+        if found is None or found.commit not in range(*self.ledger_writer.commits_on_disk):
             self.wipe(now)
         elif opened.size_bytes:
             self._empty_log(now)
@@ -718,16 +724,16 @@ class Startup(Job):
             then = Holding.decode(header.holding).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         if ledger and answer.index:
-            self._ledger_writer.note_found(ledger)
+            self.ledger_writer.note_found(ledger)
         self.undecided = answer
         if answer.index and answer.marker is not None:
             self.entries = holding_in(answer.index).entries
         # This takes seconds for millions of entries, so the join waits for it. Otherwise:
         # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.
         # 2. It is voted out, and joins again without its entries.
-        if answer.index and not self._replica_state.incarnation:
-            self._unpacked = unpacked(self._store, answer.index, ledger)
-        self._outbox.control(ready)
+        if answer.index and not self.replica_state.incarnation:
+            self._unpacked = unpacked(self.store, answer.index, ledger)
+        self.outbox.control(ready)
 
     def found_empty(self, has_ledger: bool) -> bool:
         """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
@@ -764,19 +770,19 @@ class Startup(Job):
         The decision waits until the store is open and this incarnation is in a map that is not
         stopped. Call this before the shard takes over the slots of that map.
         """
-        me = self._view.me
+        me = self.view.me
         kept, self.in_memory = self.in_memory, None
         if kept and me and me.disk_of:
             holding, unreplicated = kept
             if me.disk_of == holding.incarnation and self._is_seal_valid(holding):
-                self._resume_replication(holding, unreplicated, self._store.min_epochs)
+                self._resume_replication(holding, unreplicated, self.store.min_epochs)
         if me is None:
             return
         # Two empty incarnations are no match. A process that has not joined has none, and neither
         # has a restored member in one of the old maps that a starting node applies.
         if not me.incarnation or me.incarnation != ownership.incarnation:
             return
-        if self._view.map.is_stopped or self._store.is_sealed:
+        if self.view.map.is_stopped or self.store.is_sealed:
             return
         if me.disk_of and me.has_crashed and self.state in (DiskState.OPENING, DiskState.MISSING):
             self._resume_unopened(now)
@@ -784,7 +790,7 @@ class Startup(Job):
             return
         disk = _OpenedDisk(self.undecided)
         standing = self._standing(me, disk)
-        if self.entries and self._view.map.copies == 1 and not me.is_placed:
+        if self.entries and self.view.map.copies == 1 and not me.is_placed:
             self._count_uncopied(disk.holding, standing)
         match FATES[self.state, standing]:
             case Fate.ADOPT:
@@ -805,13 +811,13 @@ class Startup(Job):
         """Report the slots that a failed disk leaves to members which could never read its rows."""
         kept = self._valid_slots(holding) if standing is Standing.CURRENT else frozenset()
         if standing is not Standing.UNWANTED and (slots := holding.owned - kept):
-            self._store.missing.lost[Loss.UNACCOUNTED] += len(slots)
+            self.store.missing.lost[Loss.UNACCOUNTED] += len(slots)
 
     def _resume_unopened(self, now: float) -> None:
         """Go on as if the disk had opened, and failed. Its probe checks that it has that ledger."""
         if self.missed_changes:
             self._is_resumed_unopened = True
-            self._store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
+            self.store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
             self._use_opened(
                 ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0), self.missed_changes.ledger
             )
@@ -822,12 +828,12 @@ class Startup(Job):
             has_slots = self._still_owned(holding) or self._valid_slots(holding)
             if has_slots and self._is_seal_valid(holding):
                 return Standing.CURRENT
-        is_foreign = disk.opened.index and disk.holding.map.founded != self._view.map.founded
-        if is_foreign or self._store.tier_health.is_drained(COLD):
+        is_foreign = disk.opened.index and disk.holding.map.founded != self.view.map.founded
+        if is_foreign or self.store.tier_health.is_drained(COLD):
             return Standing.UNWANTED
         # A key in hot must not also be in the packed index. If the disk opened late, the store may
         # hold keys already, so the index cannot be restored.
-        is_restorable = self._store.tier_health.tiers[COLD].is_usable and not self._store.held
+        is_restorable = self.store.tier_health.tiers[COLD].is_usable and not self.store.held
         if is_restorable and self._may_be_checked(disk):
             return Standing.OUTDATED
         return Standing.UNCHECKABLE
@@ -836,7 +842,7 @@ class Startup(Job):
         """Return whether the opened disk is the one that the tier map records as still current."""
         if not (self.has_crashed and self._found):
             return disk.opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
-        is_void = self._view.map.voids_ledger(me.id, disk.holding.map)
+        is_void = self.view.map.voids_ledger(me.id, disk.holding.map)
         return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
     def _check(self, disk: _OpenedDisk, now: float) -> None:
@@ -856,10 +862,10 @@ class Startup(Job):
         current. Another node's log of the keys that changed since then will show which are still
         good.
         """
-        store = self._store
+        store = self.store
         header = disk.header
         holding = disk.holding
-        void_until = self._view.members[self._view.node].ledger_void_until
+        void_until = self.view.members[self.view.node].ledger_void_until
         if not self.has_crashed or holding.map.version > void_until:
             for slot, (baseline, changed) in header.suspended.items():
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed)})
@@ -871,14 +877,14 @@ class Startup(Job):
 
         Slots that the previous process did not store are left out.
         """
-        node = self._view.node
+        node = self.view.node
         # `emptied_in` does not always show that this node was DOWN:
         # 1. We are voted out before our next commit. The owner deletes x.
         # 2. All crash, and no other disk survives. We serve at once, so `emptied_in` stays.
         # 3. The new log begins at the stop, so we would restore x.
-        is_current = self._has_held_on(holding) and node in self._view.previous.stop.served
-        last_map = self._view.previous if is_current else holding.map
-        baseline = Baseline(last_map.version, self._store.ledger_index.durable)
+        is_current = self._has_held_on(holding) and node in self.view.previous.stop.served
+        last_map = self.view.previous if is_current else holding.map
+        baseline = Baseline(last_map.version, self.store.ledger_index.durable)
         if not self.has_crashed:
             return {slot: baseline for slot in slots if slot in holding.slots}
         table = holders_and_guests(holding.map)
@@ -890,11 +896,11 @@ class Startup(Job):
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
         """
-        is_backfilling = self._view.me is not None and self._view.me.is_backfilling
+        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
         if not (disk.opened.index and (is_backfilling or self._found)):
             return False
         then = disk.holding.map
-        now = self._view.map
+        now = self.view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
         return is_same_history and then.version < now.version
 
@@ -904,7 +910,7 @@ class Startup(Job):
         Entries outside `_valid_slots` stay hidden until they are validated.
         """
         holding = disk.holding
-        store = self._store
+        store = self.store
         slots = self._valid_slots(holding)
         lacks_ledger = disk.header.ledger_commits and not self._is_ledger_current(disk.header)
         left_before = store.left.total()
@@ -914,9 +920,9 @@ class Startup(Job):
         self._doubt(disk, [slot for slot in range(SLOTS) if slot not in slots])
         header = disk.header
         owned = self._still_owned(holding)
-        is_same_history = holding.map.recovery == self._view.map.recovery
+        is_same_history = holding.map.recovery == self.view.map.recovery
         logs = [log for log in header.histories if is_same_history and log.slot in owned]
-        self._peering.inherit(holding.map.version, header.unsettled_changes, logs)
+        self.peering.inherit(holding.map.version, header.unsettled_changes, logs)
         # The rows that give way to a replica must be hidden on the disk, too:
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
@@ -925,7 +931,7 @@ class Startup(Job):
             store.ledger_index.hold_all_keys()
         store.resume_checks(holding.incomplete)
         self._resume_replication(
-            holding, unreplicated_in(disk.opened.index, self._wall, now), [0] * SLOTS
+            holding, unreplicated_in(disk.opened.index, self.wall, now), [0] * SLOTS
         )
         if lacks_ledger:
             store.completeness.note_unknown(slots)
@@ -935,7 +941,7 @@ class Startup(Job):
 
         The tier map records the last such reset, so one that this process never saw counts too.
         """
-        return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
+        return self.view.me is not None and self.view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
         """Return whether the saved slots have missed no acknowledged write.
@@ -946,22 +952,22 @@ class Startup(Job):
 
     def _has_held_on(self, holding: Holding) -> bool:
         """Return whether this node held the saved slots right up to the last cluster stop."""
-        stopped = self._view.previous
+        stopped = self.view.previous
         then = holding.map
         is_last = stopped.stop.since == then.version + 1
-        has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
-        is_next = stopped.is_stopped and self._view.map.follows(stopped)
+        has_held = is_last or stopped.leaves_slots_with(self.view.node, then)
+        is_next = stopped.is_stopped and self.view.map.follows(stopped)
         return has_held and is_next and self._is_seal_valid(holding)
 
     def _still_owned(self, holding: Holding) -> frozenset[int]:
         """Return the slots that this node owned when it saved its store, and still owns."""
-        table = holders(self._view.map)
-        return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
+        table = holders(self.view.map)
+        return frozenset(slot for slot in holding.owned if table[slot][:1] == (self.view.node,))
 
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
         """Return the slots whose saved entries may be served without validation."""
-        tier_map = self._view.map
-        node = self._view.node
+        tier_map = self.view.map
+        node = self.view.node
         were = holders_and_guests(holding.map)
         are = holders_and_guests(tier_map)
         whole = {m.id for m in tier_map.members if m.whole_in}
@@ -978,7 +984,7 @@ class Startup(Job):
         # An owner that has crashed does not know which of its writes its replicas lack, unless it
         # had reported that they lack none.
         crashed = {m.id for m in tier_map.members if m.disk_of and m.has_crashed}
-        unsure = crashed.difference(self._view.previous.stop.replicated)
+        unsure = crashed.difference(self.view.previous.stop.replicated)
         return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
 
     def _settled_slots(self) -> set[int]:
@@ -986,7 +992,7 @@ class Startup(Job):
 
         There the ledger must not give way: a replica that was filled during the outage lacks rows.
         """
-        last = process_of(self._view.members[self._view.node].disk_of)
+        last = process_of(self.view.members[self.view.node].disk_of)
         if self.missed_changes is None or last not in self.missed_changes.ledger.processes:
             return set()
         return set(range(SLOTS)).difference(header_in(self.missed_changes.ledger.header).unsettled)
@@ -997,10 +1003,10 @@ class Startup(Job):
         `ReplicaState` compares it with the current version to tell whether the node may have missed
         writes.
         """
-        before = self._view.version - 1
+        before = self.view.version - 1
         if self._is_unbroken(holding):
             return before
-        return min(before, self._view.me.whole_in if self._view.me else 0)
+        return min(before, self.view.me.whole_in if self.view.me else 0)
 
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
@@ -1011,11 +1017,11 @@ class Startup(Job):
         are back with their disks. Otherwise their restarts would suggest missed writes, and the
         saved entries would be hidden.
         """
-        store = self._store
-        state = self._replica_state
-        new = self._view.map
+        store = self.store
+        state = self.replica_state
+        new = self.view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
-        names[holding.incarnation] = self._view.incarnation  # starts in between may have crashed
+        names[holding.incarnation] = self.view.incarnation  # starts in between may have crashed
         members = tuple(
             replace(m, incarnation=names.get(m.incarnation, m.incarnation))
             for m in holding.map.members
@@ -1026,19 +1032,19 @@ class Startup(Job):
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
-        self._peering.suspend()
+        self.peering.suspend()
         store.set_min_epochs(state.min_epochs, state.epoch)
         if not store.is_disk_readable:
             store.completeness.lose(store.kept, COLD)
-        self._receiver.use_min_epochs()
+        self.receiver.use_min_epochs()
         # A change that only some holders have must be sent again:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own.
         renamed = [(names.get(source, source), ops, clear) for source, ops, clear in unreplicated]
-        self._sender.inherit(state.incarnation, renamed)
+        self.sender.inherit(state.incarnation, renamed)
         # But not in a slot whose owner may have gone on without us: it would undo later writes.
-        self._sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
+        self.sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Make the saved entries of these slots readable, or give them up if none can be restored.
@@ -1052,22 +1058,22 @@ class Startup(Job):
 
     def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index for these slots into the store; False if nothing was restored."""
-        found = self._unpacked or unpacked(self._store, opened.index, self._found)
+        found = self._unpacked or unpacked(self.store, opened.index, self._found)
         self._unpacked = None
-        shift_s = self._wall.shift_s(found.header.stamp, now)
+        shift_s = self.wall.shift_s(found.header.stamp, now)
         has_ledger = self._is_ledger_current(found.header)
-        if not restore(self._store, found, slots, shift_s, has_ledger):
+        if not restore(self.store, found, slots, shift_s, has_ledger):
             return False
         if has_ledger:
             self._take_ledger(found.header.rows, found.header.ledger_shift_s + shift_s)
         self._reject_ledger()
-        log = self._store.log
-        budget = self._store.budget
+        log = self.store.log
+        budget = self.store.budget
         if log.oldest < opened.oldest <= log.end:  # blocks evicted to make room for the marker
             log.evict(opened.oldest)
             budget.note_log(opened.size_bytes)
         elif budget.log_bytes and not opened.size_bytes:  # see `found_empty`
-            self._store.abandon_log()
+            self.store.abandon_log()
         return True
 
     def _is_ledger_current(self, header: Header) -> bool:
@@ -1079,13 +1085,13 @@ class Startup(Job):
         found, self._found = self._found, None
         assert found is not None
         claim = holding_in(found.header).map if found.header else None
-        self._ledger_writer.adopt(found, claim, count, shift_s)
+        self.ledger_writer.adopt(found, claim, count, shift_s)
         if self.missed_changes and self.has_crashed:
-            self.missed_changes.apply(self._store)
+            self.missed_changes.apply(self.store)
         elif (
             self.missed_changes
         ):  # the disk has missed nothing, and can load its index without a pause
-            self.missed_changes._replace(slots=(), expiries={}).apply(self._store)
+            self.missed_changes._replace(slots=(), expiries={}).apply(self.store)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.
@@ -1095,7 +1101,7 @@ class Startup(Job):
         """
         if self._found is not None:
             self._take_ledger(0, 0.0)
-            self._store.abandon_ledger()
+            self.store.abandon_ledger()
 
     def _keep_parts(self, now: float) -> None:
         """Discard the entries on disk, but keep the parts of large values.
@@ -1108,38 +1114,38 @@ class Startup(Job):
             self.wipe(now)
             return
         self._forget_disk()
-        self._store.parts.restore(parts)
-        self._store.budget.restored()
+        self.store.parts.restore(parts)
+        self.store.budget.restored()
         self._empty_log(now)
 
     def _empty_log(self, now: float) -> None:
         # The marker is gone by now, so this empties the log. The ledger keeps the files, also
         # through another crash, until a new ledger takes its place.
         reopen = partial(ColdOpen, wipe=False, process=self._opens_as)
-        self._queue.submit(reopen, self._wiped, now)
+        self.cold_queue.submit(reopen, self._wiped, now)
 
     def wipe(self, now: float) -> None:
         """Discard everything on the disk, and reopen the cold store empty."""
         self._forget_disk()
-        self._queue.submit(partial(ColdOpen, wipe=True), self._wiped, now)
+        self.cold_queue.submit(partial(ColdOpen, wipe=True), self._wiped, now)
 
     def _forget_disk(self) -> None:
         self._unpacked = None
-        if self._store.count(COLD) or self._store.parts:
-            self._store.abandon(COLD)
+        if self.store.count(COLD) or self.store.parts:
+            self.store.abandon(COLD)
         self._reject_ledger()
 
     def _wiped(self, outcome: ColdResult, now: float) -> None:
         """Handle the result of reopening. An error counts as a failed write of the cold tier."""
         if isinstance(outcome, Failure):
-            self._store.tier_health.failed(COLD, outcome, now, is_write=True)
+            self.store.tier_health.failed(COLD, outcome, now, is_write=True)
         self._close_if_drained(now)
 
     def _close_if_drained(self, now: float) -> None:
         """Close the cold tier if it was drained before this start, so its disk can be removed."""
-        if self._store.tier_health.is_drained(COLD):
-            self._store.tier_health.close(COLD)
-            self._queue.close_store(now)
+        if self.store.tier_health.is_drained(COLD):
+            self.store.tier_health.close(COLD)
+            self.cold_queue.close_store(now)
 
 
 def _ledger_in(opened: ColdOpened) -> FoundLedger | None:

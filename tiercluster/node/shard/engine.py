@@ -115,7 +115,9 @@ class ShardEngine:
         self.recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
         deadline_s = settings.cold.deadline_s
-        self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox)
+        self.cold_queue = ColdQueue(
+            deadline_s=deadline_s, disk=disk, tier_health=health, recovery=recovery, outbox=outbox
+        )
         self.peers = PeerRequests(settings.id, deadline_s, outbox)
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
@@ -133,16 +135,33 @@ class ShardEngine:
         """Build what finds entries, and moves them between the tiers."""
         queue = self.cold_queue
         self.writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(store, self.writer, queue, self.recovery, self.sender)
+        self.tiering = tiering = Tiering(
+            store=store,
+            block_writer=self.writer,
+            cold_queue=queue,
+            recovery=self.recovery,
+            sender=self.sender,
+        )
         self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
         self.recovery.watch(self._sized, tiering.evict)
         self._second_chance = SecondChance(store, tiering, queue, self.writer)
         self._reads = BlockReads(store, queue)
         silent_s = self._settings.detector.down_after_s
         self.replica_reads = ReplicaReads(
-            self.sender, self.replica_state, tiering, self.peers, store.hashes, silent_s=silent_s
+            sender=self.sender,
+            replica_state=self.replica_state,
+            tiering=tiering,
+            peers=self.peers,
+            hashes=store.hashes,
+            silent_s=silent_s,
         )
-        self._lookup = Lookup(store, self._reads, queue, self.replica_reads, self.outbox)
+        self._lookup = Lookup(
+            store=store,
+            block_reads=self._reads,
+            cold_queue=queue,
+            replicas=self.replica_reads,
+            outbox=self.outbox,
+        )
         self._walk = Walk(store, self._reads, self.replica_reads)
         self._purge = Purge(store, self._walk)
         self._versions = Versions(store, queue)
@@ -157,51 +176,72 @@ class ShardEngine:
         walk = self._walk
         budget = self.background
         self.peering = Peering(view, store, state, sender)
-        self._checks = checks = Checks(store, self._versions, sender, self.peers, self.outbox)
+        self._checks = checks = Checks(
+            store=store,
+            versions=self._versions,
+            sender=sender,
+            peers=self.peers,
+            outbox=self.outbox,
+        )
         intake = Intake(view, store, self.tiering, self.second_copies)
         self.backfill = backfill = Backfill(
-            store, self.tiering, lookup, walk, self.replica_reads, sender, checks, budget, intake
+            store=store,
+            tiering=self.tiering,
+            lookup=lookup,
+            walk=walk,
+            replica_reads=self.replica_reads,
+            sender=sender,
+            checks=checks,
+            background=budget,
+            intake=intake,
         )
         self.returns = Returns(view, store, state, self.peers)
-        self.visits = Visits(view, store, state, sender, self.returns, self.peers)
+        self.visits = Visits(
+            view=view,
+            store=store,
+            replica_state=state,
+            sender=sender,
+            returns=self.returns,
+            peers=self.peers,
+        )
         self.receiver = ReplicationReceiver(
-            view,
-            store,
-            self.tiering,
-            state,
-            self.outbox,
-            self._purge,
-            backfill,
-            sender.contact,
-            sender.uncommitted,
-            checks,
-            intake,
-            budget,
-            self.peering,
-            self.visits,
+            view=view,
+            store=store,
+            tiering=self.tiering,
+            replica_state=state,
+            outbox=self.outbox,
+            purge=self._purge,
+            backfill=backfill,
+            contact=sender.contact,
+            uncommitted=sender.uncommitted,
+            checks=checks,
+            intake=intake,
+            background=budget,
+            peering=self.peering,
+            visits=self.visits,
         )
         self.reconciler = Reconciler(
-            view,
-            store,
-            self.read_counts.recent,
-            self._reads,
-            state,
-            sender,
-            backfill,
-            intake,
-            self.second_copies,
-            self.peers,
-            self.outbox,
-            budget,
+            view=view,
+            store=store,
+            recent_reads=self.read_counts.recent,
+            block_reads=self._reads,
+            replica_state=state,
+            sender=sender,
+            backfill=backfill,
+            intake=intake,
+            second_copies=self.second_copies,
+            peers=self.peers,
+            outbox=self.outbox,
+            background=budget,
             put_off=self.receiver.put_off,
         )
         self._as_replica = ReplicaAnswers(
-            lookup,
-            walk,
-            store.completeness,
-            sender.uncommitted,
-            self.outbox,
-            budget,
+            lookup=lookup,
+            walk=walk,
+            completeness=store.completeness,
+            uncommitted=sender.uncommitted,
+            outbox=self.outbox,
+            background=budget,
             may_answer=self.receiver.may_answer,
             gives_up=backfill.gives_up,
         )
@@ -213,14 +253,14 @@ class ShardEngine:
         outbox = self.outbox
         self.ledger_headers = LedgerHeaders(store, self.peering, self.wall)
         self.ledger_writer = LedgerWriter(
-            view,
-            store,
-            queue,
-            self.recovery,
-            self._lookup,
-            self.wall,
-            outbox,
-            self.background,
+            view=view,
+            store=store,
+            cold_queue=queue,
+            recovery=self.recovery,
+            lookup=self._lookup,
+            wall=self.wall,
+            outbox=outbox,
+            background=self.background,
             header=self.ledger_headers.make,
             is_starting=lambda: self.startup.is_undecided,
             on_evicted=self.reconciler.note_evicted,
@@ -228,37 +268,37 @@ class ShardEngine:
             before_commit=lambda: self.parts.extras.give_way(),
         )
         self.startup: Startup = Startup(
-            view,
-            store,
-            queue,
-            self.wall,
-            outbox,
-            self.replica_state,
-            self.sender,
-            self.receiver,
-            self.peering,
-            self.ledger_writer,
+            view=view,
+            store=store,
+            cold_queue=queue,
+            wall=self.wall,
+            outbox=outbox,
+            replica_state=self.replica_state,
+            sender=self.sender,
+            receiver=self.receiver,
+            peering=self.peering,
+            ledger_writer=self.ledger_writer,
         )
         self._restorer = Restorer(store, self._reads)
         self.verbs = Verbs(
-            store,
-            self.tiering,
-            self._lookup,
-            self._walk,
-            self._purge,
-            self.sender,
-            outbox,
-            self.read_counts,
+            store=store,
+            tiering=self.tiering,
+            lookup=self._lookup,
+            walk=self._walk,
+            purge=self._purge,
+            sender=self.sender,
+            outbox=outbox,
+            read_counts=self.read_counts,
             declines_fill=self.ledger_writer.declines_fill,
         )
 
     def _build_parts(self, view: MapView, store: EntryStore) -> None:
         """Build what keeps the parts of large values, and finds orphaned and lost values."""
         self.files = PartFiles(
-            view,
-            store,
-            self.cold_queue,
-            self.recovery,
+            view=view,
+            store=store,
+            cold_queue=self.cold_queue,
+            recovery=self.recovery,
             is_starting=lambda: self.startup.is_undecided,
             on_damage=lambda ids: self.parts.room.tell_lacking(ids),
         )
@@ -273,8 +313,20 @@ class ShardEngine:
             rule=self.second_copies,
             background=self.background,
         )
-        self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
-        self.losses = Losses(view, store, self.files, self.parts, self.background.throttle())
+        self._orphans = Orphans(
+            view=view,
+            store=store,
+            block_reads=self._reads,
+            collector=self.parts.collector,
+            peers=self.peers,
+        )
+        self.losses = Losses(
+            view=view,
+            store=store,
+            files=self.files,
+            parts=self.parts,
+            throttle=self.background.throttle(),
+        )
 
     def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
         """Build what watches the tiers, limits their use, and takes them out of service."""
@@ -282,17 +334,19 @@ class ShardEngine:
         throttle = self.background.throttle
         self._slow_disk = SlowDisk(view, queue, self.peers, self._settings.slowness)
         self.probes = Probes(
-            store,
-            queue,
-            self.recovery,
-            self._settings,
-            self.outbox,
-            self.ledger_writer,
-            self._slow_disk,
+            store=store,
+            cold_queue=queue,
+            recovery=self.recovery,
+            settings=self._settings,
+            outbox=self.outbox,
+            ledger_writer=self.ledger_writer,
+            slow_disk=self._slow_disk,
             before_probe=self.startup.before_probe,
             found_empty=self.startup.found_empty,
         )
-        self._routine = RoutineProbes(store, queue, self.recovery, self._settings)
+        self._routine = RoutineProbes(
+            store=store, cold_queue=queue, recovery=self.recovery, settings=self._settings
+        )
         self._readonly = ReadOnlyProber(store, queue, self.recovery, self._settings)
         self._light_scrub = LightScrub(store, queue, self.files, throttle())
         self._deep_scrub = DeepScrub(
@@ -307,32 +361,36 @@ class ShardEngine:
         self._census = Census(store, self._reads)
         self.quotas = Quotas(view, store, self._walk, self.parts)
         self._reclaimer = Reclaimer(
-            store, self.parts, self.writer, self._second_chance, self.ledger_writer
+            store=store,
+            parts=self.parts,
+            block_writer=self.writer,
+            second_chance=self._second_chance,
+            ledger_writer=self.ledger_writer,
         )
         self.drains = Drains(
-            view,
-            store,
-            self.tiering,
-            self.writer,
-            queue,
-            self.sender,
-            self.parts.replicator,
-            self.reconciler,
-            self.outbox,
-            self.background,
+            view=view,
+            store=store,
+            tiering=self.tiering,
+            block_writer=self.writer,
+            cold_queue=queue,
+            sender=self.sender,
+            part_replicator=self.parts.replicator,
+            reconciler=self.reconciler,
+            outbox=self.outbox,
+            background=self.background,
         )
         self.shutdown = Shutdown(
-            store,
-            self.tiering,
-            self.writer,
-            queue,
-            self.sweep,
-            view.process_id,
-            self.wall,
-            self.startup,
-            self.ledger_headers,
-            self.ledger_writer,
-            self.outbox,
+            store=store,
+            tiering=self.tiering,
+            block_writer=self.writer,
+            cold_queue=queue,
+            sweep=self.sweep,
+            process_id=view.process_id,
+            wall=self.wall,
+            startup=self.startup,
+            ledger_headers=self.ledger_headers,
+            ledger_writer=self.ledger_writer,
+            outbox=self.outbox,
         )
 
     @property

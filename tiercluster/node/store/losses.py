@@ -48,19 +48,19 @@ TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
 _LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Losses(Job):
     """Repeatedly checks whether the copies that this node has lost exist on any other member."""
 
-    _view: MapView
-    _store: EntryStore
-    _files: PartFiles
-    _parts: PartService
-    _throttle: Throttle
+    view: MapView
+    store: EntryStore
+    files: PartFiles
+    parts: PartService
+    throttle: Throttle
 
     def __post_init__(self) -> None:
-        self._missing = self._store.missing
-        self._completeness = self._store.completeness
+        self._missing = self.store.missing
+        self._completeness = self.store.completeness
         self._task = Task()
         self._due = 0.0
         self._unreachable = 0  # values, as of the last pass
@@ -95,21 +95,21 @@ class Losses(Job):
 
     @property
     def _is_running(self) -> bool:
-        view = self._view
-        return bool(view.incarnation) and not (view.map.is_stopped or self._store.is_sealed)
+        view = self.view
+        return bool(view.incarnation) and not (view.map.is_stopped or self.store.is_sealed)
 
     @property
     def _is_drained(self) -> bool:
-        me = self._view.me
+        me = self.view.me
         return me is not None and me.tier(Tier.COLD).admin is not AdminState.IN
 
     @property
     def _is_anybody_away(self) -> bool:
-        return any(map(_is_away, self._view.map.present))
+        return any(map(_is_away, self.view.map.present))
 
     @property
     def _may_have_rows(self) -> bool:
-        tier_map = self._view.map
+        tier_map = self.view.map
         disks = (member.tier(Tier.COLD) for member in tier_map.present)
         return tier_map.has_ledgers and any(disk.admin is not AdminState.OUT for disk in disks)
 
@@ -123,9 +123,9 @@ class Losses(Job):
         self._due = self._task.now + max(PAUSE_S, PAUSE_FACTOR * (self._task.now - began))
 
     def _rest(self, work_s: float) -> Steps[None]:
-        self._throttle.spend(work_s, self._task.now)
+        self.throttle.spend(work_s, self._task.now)
         yield [self._task.next_tick]
-        yield from self._task.until(lambda: self._throttle.allows(self._task.now))
+        yield from self._task.until(lambda: self.throttle.allows(self._task.now))
 
     def _in_pages(
         self, items: list[T], judge: Callable[[list[T]], Steps[set[bytes]]]
@@ -147,14 +147,14 @@ class Losses(Job):
 
     def _count_slots(self) -> None:
         """Count the slots without a source, unless this disk or an absent one may restore them."""
-        slots = self._completeness.unaccounted.difference(self._store.ledger_index.restoring)
+        slots = self._completeness.unaccounted.difference(self.store.ledger_index.restoring)
         self._completeness.account_for(slots)
         if not (slots and self._may_have_rows):
             return
-        here = slots.intersection(self._store.ledger_index.suspended) - set(self._store.kept)
+        here = slots.intersection(self.store.ledger_index.suspended) - set(self.store.kept)
         if here:  # they have moved away while this disk was out
-            self._absent[self._view.node] = self._report(self._view.node, Whereabouts.AWAY)
-        absent = list(_absent_holders(self._view.map, slots - here))
+            self._absent[self.view.node] = self._report(self.view.node, Whereabouts.AWAY)
+        absent = list(_absent_holders(self.view.map, slots - here))
         for node in sorted(set[str]().union(*absent)):
             self._absent[node] = self._report(node, Whereabouts.AWAY)
         if lost := absent.count(set()):
@@ -163,16 +163,16 @@ class Losses(Job):
     def last_copies(self) -> Iterator[LastCopies]:
         """Yield the reports about absent members, and about this one once it has returned."""
         yield from self._absent.values()
-        me = self._view.me
+        me = self.view.me
         if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
             return
-        if self._may_have_rows and not self._store.ledger_index.has_kept_rows:
+        if self._may_have_rows and not self.store.ledger_index.has_kept_rows:
             yield self._report(me.id, Whereabouts.GONE)
-        elif not (_is_away(me) or me.visits or self._store.ledger_index.suspended):
+        elif not (_is_away(me) or me.visits or self.store.ledger_index.suspended):
             yield self._report(me.id, Whereabouts.BACK)
 
     def _report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
-        view = self._view
+        view = self.view
         return LastCopies(
             id="", by=view.node, node=node, whereabouts=whereabouts, known=view.version
         )
@@ -203,18 +203,18 @@ class Losses(Job):
 
     def _is_backfilled(self, slot: int) -> bool:
         is_complete = slot not in self._completeness.incomplete
-        has_all_rows = is_complete and not self._store.ledger_index.displaced
-        return has_all_rows and self._is_running and self._files.is_readable
+        has_all_rows = is_complete and not self.store.ledger_index.displaced
+        return has_all_rows and self._is_running and self.files.is_readable
 
     def _judge_evicted(self, keys: list[bytes]) -> Steps[set[bytes]]:
         # During a move, a copy on another member proves nothing:
         # 1. This node joins, and evicts x for a later copy. The old owner still has x.
         # 2. The move ends, and the old owner gives up the slot.
-        tier_map = self._view.map
+        tier_map = self.view.map
         if tier_map.old_ring or any(m.is_backfilling or m.is_leaving for m in tier_map.up):
             return set()
         evicted = self._missing.evicted
-        entries = yield from self._parts.collector.inspect(keys, heads=True)
+        entries = yield from self.parts.collector.inspect(keys, heads=True)
         for key, entry in entries.items():
             if evicted.pop(key) > self._task.now and entry is None:
                 self._missing.lose(Loss.EVICTED)
@@ -229,13 +229,13 @@ class Losses(Job):
         wrongly reports a copy runs this check itself, once it finds that copy missing.
         """
         missing = self._missing.parts
-        placement = self._files.placement
+        placement = self.files.placement
         asked = [(node, part) for part in parts for node in placement.members(part)]
-        states = yield from self._parts.replicator.find(asked, placement)
+        states = yield from self.parts.replicator.find(asked, placement)
         found = {part for (_, part), state in states.items() if state == PartState.STORED}
         lacking = [part for part in parts if part not in found]
-        nowhere = yield from self._parts.collector.nowhere(lacking, _LACKS)
-        entries = yield from self._parts.collector.inspect(part.key for part in lacking)
+        nowhere = yield from self.parts.collector.nowhere(lacking, _LACKS)
+        entries = yield from self.parts.collector.inspect(part.key for part in lacking)
         for part in parts:
             if part in found or (part.key in entries and self._is_moot(part, entries[part.key])):
                 del missing[part]
@@ -251,13 +251,13 @@ class Losses(Job):
         if self._missing.parts[part] is Loss.EVICTED:  # that itself ends the value
             return False
         manifest = manifest_in(entry[1], entry[0]) if entry else None
-        return manifest is None or manifest.id != part.id or self._store.parts.has_ended(part.id)
+        return manifest is None or manifest.id != part.id or self.store.parts.has_ended(part.id)
 
     def _lose(self, id: bytes, cause: Loss) -> None:
         if id not in self._lost_ids:
             self._lost_ids.add(id)
             self._missing.lose(cause)
-            self._parts.collector.end(id, "large_values_lost")
+            self.parts.collector.end(id, "large_values_lost")
 
 
 def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:

@@ -45,7 +45,7 @@ PAUSE_S = 0.1  # between the probes of a tier in doubt
 _HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Probes:
     """Runs the health probes of tiers that the control worker or an operator requests.
 
@@ -57,25 +57,25 @@ class Probes:
     ``before_probe`` and ``found_empty``: see `Startup`.
     """
 
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
-    _settings: NodeSettings
-    _outbox: Outbox
-    _ledger_writer: LedgerWriter
-    _slow_disk: SlowDisk
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
+    settings: NodeSettings
+    outbox: Outbox
+    ledger_writer: LedgerWriter
+    slow_disk: SlowDisk
     before_probe: Callable[[], None]
     found_empty: Callable[[bool], bool]
 
     def __post_init__(self) -> None:
-        self._deadline_s = self._settings.cold.deadline_s
+        self._deadline_s = self.settings.cold.deadline_s
 
     def probe(self, tier: Tier, now: float) -> None:
         tier_index = TierIndex(TIERS.index(tier))
-        local = self._store.tier_health.tiers[tier_index]
+        local = self.store.tier_health.tiers[tier_index]
         breaker = local.breaker
         if local.is_closing:  # a probe would open its files again, and might hang there
-            self._outbox.control(ProbeDenied(tier, CLOSING_S))
+            self.outbox.control(ProbeDenied(tier, CLOSING_S))
             return
         if breaker.is_probing(now):
             return
@@ -83,20 +83,20 @@ class Probes:
         if probe_id is not None or breaker.allows(now):
             self._begin(tier_index, probe_id, now)
         else:
-            self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
+            self.outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
     def _begin(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
         """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
         if tier_index == COLD:
             self.before_probe()
-            self._queue.submit(
-                partial(ColdProbe, commits=self._ledger_writer.commits_on_disk),
+            self.cold_queue.submit(
+                partial(ColdProbe, commits=self.ledger_writer.commits_on_disk),
                 lambda outcome, at: self._cold_probed(probe_id, outcome, at),
                 now,
                 self._deadline_s + SYNC_S,
             )
         else:
-            self._end(tier_index, probe_id, probe_memory(self._store, tier_index), 0.0, now)
+            self._end(tier_index, probe_id, probe_memory(self.store, tier_index), 0.0, now)
 
     def _cold_probed(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
         match outcome:
@@ -104,13 +104,13 @@ class Probes:
                 is_emptied = self._note_losses(is_empty, has_ledger)
                 failure = self._failure_of_speed(took_s)
                 if failure is None:
-                    self._recovery.write_succeeded(COLD)
+                    self.recovery.write_succeeded(COLD)
                 self._end(COLD, probe_id, failure, took_s, now, is_emptied)
             case Failure():
-                log = self._store.log
-                budget = self._store.budget
+                log = self.store.log
+                budget = self.store.budget
                 if outcome.kind is FailureKind.NO_SPACE and log.has_leftovers:
-                    trim(self._store, self._queue, budget.log_bytes, now)
+                    trim(self.store, self.cold_queue, budget.log_bytes, now)
                 self._end(COLD, probe_id, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, probe_id, _BUSY, 0.0, now)
@@ -119,8 +119,8 @@ class Probes:
         """Return a failure if a disk has answered a probe correctly, but is too slow to return."""
         if took_s > self._deadline_s:
             return _LATE
-        is_out = not self._store.tier_health.tiers[COLD].is_readable
-        return _STILL_SLOW if is_out and self._slow_disk.must_stay_out else None
+        is_out = not self.store.tier_health.tiers[COLD].is_readable
+        return _STILL_SLOW if is_out and self.slow_disk.must_stay_out else None
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.
@@ -128,15 +128,15 @@ class Probes:
         Returns:
             Whether all of the tier's data is gone.
         """
-        has_lost_log = is_empty and self._store.budget.log_bytes > 0
-        had_ledger = any(self._ledger_writer.commits_on_disk)
+        has_lost_log = is_empty and self.store.budget.log_bytes > 0
+        had_ledger = any(self.ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self.found_empty(has_ledger)
         if has_ledger:
             if has_lost_log:
-                self._store.abandon_log()
+                self.store.abandon_log()
             return False
         if is_emptied := has_lost_index or has_lost_log or had_ledger:
-            self._store.abandon(COLD)
+            self.store.abandon(COLD)
         return is_emptied
 
     def _end(
@@ -148,15 +148,15 @@ class Probes:
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        local = self._store.tier_health.tiers[tier_index]
+        local = self.store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
             local.doubt()
         if probe_id is not None:
             local.breaker.probe_result(probe_id, failure is None, now)
         if tier_index == COLD and local.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
-            self._queue.close_store(now)
-        self._outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))
+            self.cold_queue.close_store(now)
+        self.outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))
 
 
 @dataclass(slots=True)
@@ -172,7 +172,7 @@ class _Watch:
     is_probing: bool = False
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class RoutineProbes(Job):
     """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
@@ -185,15 +185,15 @@ class RoutineProbes(Job):
     same recovery as a failed write would (`recovery_table`).
     """
 
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
-    _settings: NodeSettings
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
+    settings: NodeSettings
 
     def __post_init__(self) -> None:
-        self._tier_health = self._store.tier_health
-        self._limits = self._settings.hot, self._settings.warm, self._settings.cold
-        self._interval_s = self._settings.recovery.routine_probe_s
+        self._tier_health = self.store.tier_health
+        self._limits = self.settings.hot, self.settings.warm, self.settings.cold
+        self._interval_s = self.settings.recovery.routine_probe_s
         self._watches: dict[TierIndex, _Watch] = {}  # of the tiers in use
         self._has_doubts = False  # about some tier, at the last tick
 
@@ -229,9 +229,9 @@ class RoutineProbes(Job):
         end = partial(self._end, tier_index, watch)
         if tier_index == COLD:
             probe = partial(ColdProbe, is_routine=True)
-            self._queue.submit(probe, end, now, inf)
+            self.cold_queue.submit(probe, end, now, inf)
         else:
-            end(probe_memory(self._store, tier_index), now)
+            end(probe_memory(self.store, tier_index), now)
 
     def _end(
         self, tier_index: TierIndex, watch: _Watch, outcome: ColdResult | None, now: float
@@ -244,7 +244,7 @@ class RoutineProbes(Job):
         watch.due = now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
-            self._recovery.succeeded(tier_index, is_write=True, now=now)
+            self.recovery.succeeded(tier_index, is_write=True, now=now)
         elif self._is_evidence(tier_index, outcome, now):
             tier.count_error(outcome, now)
             watch.failures += 1
@@ -261,11 +261,11 @@ class RoutineProbes(Job):
         the tier. A read-only error does not count once the tier is in read-only mode.
         """
         if failure.kind in _HAVE_STRATEGY:
-            strategy = self._recovery.failed(
+            strategy = self.recovery.failed(
                 tier_index, failure, now, FailedOperation(is_write=True)
             )
             if tier_index == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
-                trim(self._store, self._queue, self._store.budget.log_room, now)
+                trim(self.store, self.cold_queue, self.store.budget.log_room, now)
         is_degraded = self._tier_health.tiers[tier_index].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 

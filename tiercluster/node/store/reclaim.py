@@ -28,15 +28,15 @@ ABANDONED_S = 10.0  # without a request
 DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Reclaimer(Job):
     """Frees the disk space of a shard's deleted entries on request, in numbered rounds."""
 
-    _store: EntryStore
-    _parts: PartService
-    _writer: BlockWriter
-    _second_chance: SecondChance
-    _ledger_writer: LedgerWriter
+    store: EntryStore
+    parts: PartService
+    block_writer: BlockWriter
+    second_chance: SecondChance
+    ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
         self._task = Task()
@@ -64,7 +64,7 @@ class Reclaimer(Job):
     def tick(self, now: float) -> None:
         if not self.is_busy:
             return
-        if now > self._asked_at + ABANDONED_S or self._store.is_sealed:
+        if now > self._asked_at + ABANDONED_S or self.store.is_sealed:
             self._give_up()
         elif self._task.is_idle:
             self._begun += 1
@@ -75,33 +75,33 @@ class Reclaimer(Job):
     def _give_up(self) -> None:
         self._task.cancel()
         self._wanted = 0
-        self._second_chance.compact(0)
+        self.second_chance.compact(0)
 
     def _round(self, number: int) -> Steps[None]:
-        store = self._store
+        store = self.store
         tombstones = set(store.clears)
         yield from self._task.until(
             lambda: not store.is_loading and tombstones.isdisjoint(store.clears)
         )
-        yield from self._parts.collector.check_all()
+        yield from self.parts.collector.check_all()
         ended = set(store.parts.ended)
-        yield from self._task.until(lambda: self._parts.are_removed(ended))
+        yield from self._task.until(lambda: self.parts.are_removed(ended))
         yield from self._task.until(lambda: not store.packed.unreleased)
         yield from self._compact_log()
-        self._ledger_writer.shrink()
-        yield from self._task.until(lambda: not self._ledger_writer.is_shrinking)
+        self.ledger_writer.shrink()
+        yield from self._task.until(lambda: not self.ledger_writer.is_shrinking)
         self._ended = number
 
     def _compact_log(self) -> Steps[None]:
-        log = self._store.log
-        budget = self._store.budget
+        log = self.store.log
+        budget = self.store.budget
         if DEAD_SHARE * (budget.log_bytes - budget.live_log_bytes) <= budget.log_bytes:
             return
         yield from self._drop_dead_files()  # so the entries that are moved begin a new file
-        self._second_chance.compact(log.end)
-        yield from self._task.until(lambda: not self._second_chance.is_compacting)
+        self.second_chance.compact(log.end)
+        yield from self._task.until(lambda: not self.second_chance.is_compacting)
         yield from self._drop_dead_files()
 
     def _drop_dead_files(self) -> Steps[None]:
-        yield from self._task.until(lambda: self._store.is_disk_writable)
-        yield [self._writer.drop_dead_files]
+        yield from self._task.until(lambda: self.store.is_disk_writable)
+        yield [self.block_writer.drop_dead_files]

@@ -93,7 +93,7 @@ class _BackfillJob:
     unpaid_s: float = 0.0
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Backfill(Job):
     """Copies missing entries of the slots that this node owns, to or from their replicas.
 
@@ -104,19 +104,19 @@ class Backfill(Job):
         bytes: The total size of their values.
     """
 
-    _store: EntryStore
-    _tiering: Tiering
-    _lookup: Lookup
-    _walk: Walk
-    _replicas: ReplicaReads
-    _sender: ReplicationSender
-    _checks: Checks
-    _background: BackgroundBudget
-    _intake: Intake
+    store: EntryStore
+    tiering: Tiering
+    lookup: Lookup
+    walk: Walk
+    replica_reads: ReplicaReads
+    sender: ReplicationSender
+    checks: Checks
+    background: BackgroundBudget
+    intake: Intake
 
     def __post_init__(self) -> None:
-        self._completeness = self._store.completeness
-        self._throttle = self._background.throttle()
+        self._completeness = self.store.completeness
+        self._throttle = self.background.throttle()
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         # The last time at which all tiers that contain entries were in service.
@@ -133,7 +133,7 @@ class Backfill(Job):
         back at the end, so that the receiver can tell whether it has lost more entries meanwhile.
         Slots that are partly sent keep their older loss number.
         """
-        epoch = self._sender.epoch(node)
+        epoch = self.sender.epoch(node)
         job = self._jobs.get(node)
         if job is None or job.epoch != epoch:
             job = self._jobs[node] = _BackfillJob(node, epoch)
@@ -143,14 +143,14 @@ class Backfill(Job):
         # 3. The second half arrives. With the newer loss number the slot would count as complete.
         begun = job.page, job.check.offered if job.check else ()
         job.loss_numbers.update(dict.fromkeys(set(slots).difference(*begun), loss_number))
-        self._sender.note_room(node)
+        self.sender.note_room(node)
 
     def repair(self, node: str, keys: Sequence[bytes]) -> None:
         """Schedule the copying of these keys to a replica, or to this node if ``node`` is empty.
 
         Keys may be dropped, because the receiver asks again for those that it still lacks.
         """
-        if node and not self._sender.epoch(node):
+        if node and not self.sender.epoch(node):
             return
         job = self._repairs.setdefault(node, _BackfillJob(node, 0))
         job.wanted |= dict.fromkeys(keys[: max(MAX_WANTED - len(job.wanted), 0)])
@@ -180,15 +180,15 @@ class Backfill(Job):
         They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
         place of this node's disk.
         """
-        return self._store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
+        return self.store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
         """Return the back-pressure flags (busy, no room) of the node that receives the copies."""
-        return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
+        return self.sender.pressure_of(job.node) if job.node else self.tiering.pressure
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
         """Whether the job may take a step: its last one has ended, and the receiver keeps up."""
-        sender = self._sender
+        sender = self.sender
         if job.is_busy or now < job.due or now < sender.rests_until(job.node):
             return False
         if sender.has_copies_ahead(job.node) and self._meets_clients(job, now):
@@ -198,8 +198,8 @@ class Backfill(Job):
 
     def _meets_clients(self, job: _BackfillJob, now: float) -> bool:
         """Return whether this node or the job's receiver is serving clients."""
-        has_asked_to_rest = now < self._sender.rests_until(job.node) + QUIET_S
-        return has_asked_to_rest or self._background.has_clients(now)
+        has_asked_to_rest = now < self.sender.rests_until(job.node) + QUIET_S
+        return has_asked_to_rest or self.background.has_clients(now)
 
     def _step(self, job: _BackfillJob, now: float) -> Step:
         return step_of(is_small=self._meets_clients(job, now))
@@ -214,14 +214,14 @@ class Backfill(Job):
 
         Drop the jobs that are done, whose stream has ended, or whose receiver has no room.
         """
-        if not self._store.has_entries_out:
+        if not self.store.has_entries_out:
             self._no_outage_at = now
         if self._completeness.incomplete and _SELF not in self._jobs:
             self._begin_own(now)
         for job in list(self._repairs.values()):
             self._advance_repair(job, now)
         for node, job in list(self._jobs.items()):
-            is_cut = node and (job.epoch <= 0 or job.epoch != self._sender.epoch(node))
+            is_cut = node and (job.epoch <= 0 or job.epoch != self.sender.epoch(node))
             if is_cut or not job.loss_numbers or self._pressure(job) & Pressure.NO_ROOM:
                 del self._jobs[node]
             elif self._is_due(job, now):
@@ -237,7 +237,7 @@ class Backfill(Job):
         if backfill := self._jobs.get(job.node):
             backfill.due = now + REPAIRS_S
             backfill.check = None
-        is_cut = job.node and not self._sender.epoch(job.node)
+        is_cut = job.node and not self.sender.epoch(job.node)
         if is_cut or not (job.wanted or job.is_busy or now < job.due):
             del self._repairs[job.node]
         elif self._is_due(job, now):
@@ -248,7 +248,7 @@ class Backfill(Job):
             query = _background_query(
                 keys, act, until=now + 2 * TIMEOUT_S, max_bytes=step.size_bytes, doubts_absence=True
             )
-            self._lookup.run(query, now)
+            self.lookup.run(query, now)
 
     def _repaired(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         """Copy the individually requested entries to their receiver, once they have been read.
@@ -258,12 +258,12 @@ class Backfill(Job):
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return
-        unsettled = set(self._sender.unsettled()[0])
+        unsettled = set(self.sender.unsettled()[0])
         is_stuck = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or is_stuck:
                 del job.wanted[key]
-            is_ours = self._store.owned[slot]
+            is_ours = self.store.owned[slot]
             if (
                 is_ours
                 and isinstance(outcome, Found)
@@ -271,7 +271,7 @@ class Backfill(Job):
             ):
                 self._copy(job, key, slot, outcome, unsettled, now)
         self._pay(job, now)
-        self._tiering.make_room(now)
+        self.tiering.make_room(now)
 
     def _begin_own(self, now: float) -> None:
         """Start to fetch from the replicas what this node lacks in the slots that it owns.
@@ -280,15 +280,15 @@ class Backfill(Job):
         OWN_LOOK_S, or after a new loss.
         """
         has_new_loss = self._own_loss_number != self._completeness.loss_number
-        if now < self._own_look_at and not has_new_loss and self._background.has_clients(now):
+        if now < self._own_look_at and not has_new_loss and self.background.has_clients(now):
             return
         self._own_look_at = now + OWN_LOOK_S
         self._own_loss_number = self._completeness.loss_number
-        owned = [slot for slot in self._completeness.incomplete if self._store.owned[slot]]
+        owned = [slot for slot in self._completeness.incomplete if self.store.owned[slot]]
         if not owned:
             return
         # Where this node is the only holder, nobody has more than it has.
-        alone = [slot for slot in owned if not self._replicas.exist(slot)]
+        alone = [slot for slot in owned if not self.replica_reads.exist(slot)]
         self._completeness.complete_alone(alone)
         if due := set(owned).intersection(self._completeness.due(now)):
             self.begin(_SELF, tuple(due), self._completeness.loss_number)
@@ -310,11 +310,11 @@ class Backfill(Job):
         step = self._step(job, now)
         if not job.node:
             listed = partial(self._listed, job, {})
-            self._replicas.keys(b"", job.page, job.position, listed, now, step.entries)
+            self.replica_reads.keys(b"", job.page, job.position, listed, now, step.entries)
         elif check is None or not check.slots.issuperset(job.page):
-            self._checks.ask(job.node, job.page, job.position, partial(self._offered, job), now)
+            self.checks.ask(job.node, job.page, job.position, partial(self._offered, job), now)
         elif check.position < check.end:
-            self._checks.compare(check, partial(self._compared, job, check), now)
+            self.checks.compare(check, partial(self._compared, job, check), now)
         else:
             listing = Listing(
                 prefix=b"",
@@ -327,7 +327,7 @@ class Backfill(Job):
                 most_bytes=step.size_bytes,
                 skips=check.kept,
             )
-            self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
+            self.walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
         """Save the list of versions on the replica's disk, so that those entries are not sent.
@@ -345,9 +345,9 @@ class Backfill(Job):
         """
         job.is_busy = False
         if self._jobs.get(job.node) is job:
-            self._checks.vouch(check, same)
+            self.checks.vouch(check, same)
             job.unpaid_s += work_of(checks=len(same))
-            self._background.progress.advance(("check", job.node), END - check.position)
+            self.background.progress.advance(("check", job.node), END - check.position)
             self._pay(job, now)
 
     def _listed(
@@ -382,12 +382,12 @@ class Backfill(Job):
             fetched=seen,
             shows_out=True,
         )
-        self._lookup.run(query, now)
+        self.lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
         """Whether this node has no readable entry of the key."""
-        tier_index = self._store.tier_of(key, slot, now)
-        return tier_index == GONE or not self._store.tier_health.tiers[tier_index].is_readable
+        tier_index = self.store.tier_of(key, slot, now)
+        return tier_index == GONE or not self.store.tier_health.tiers[tier_index].is_readable
 
     def _deliver(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
         """Copy the entries that the lookup has found, except those that the replica already has.
@@ -408,7 +408,7 @@ class Backfill(Job):
         keys, job.keys = job.keys, []
         check = job.check
         same = list[Same]()
-        unsettled = set(self._sender.unsettled()[0])
+        unsettled = set(self.sender.unsettled()[0])
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
@@ -418,9 +418,9 @@ class Backfill(Job):
             elif outcome is not None and (job.node or outcome.tier_index == REMOTE):
                 self._copy(job, key, slot, outcome, unsettled, now)
         if check:
-            self._checks.vouch(check, same)
+            self.checks.vouch(check, same)
         self._pay(job, now)
-        self._tiering.make_room(now)
+        self.tiering.make_room(now)
         if keys and len(job.keys) == len(keys):
             job.due = now + PAUSE_S
             return
@@ -432,7 +432,7 @@ class Backfill(Job):
         """Report the progress within each slot, because finishing a slot may take minutes."""
         for slot in job.page:
             unlisted = max(((slot + 1) << KEY_HASH_BITS) - job.position, 0)
-            self._background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
+            self.background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
 
     def _copy(
         self,
@@ -446,17 +446,17 @@ class Backfill(Job):
         """Send one entry to the job's replica, or store the entry here if its node is _SELF."""
         self.entries += 1
         self.bytes += len(found.value)
-        self._background.copied.add(len(key) + len(found.value), now)
+        self.background.copied.add(len(key) + len(found.value), now)
         job.unpaid_s += work_of(len(found.value), entries=1)
         if job.node:
             # The replica knows the worth of a row, but not that of an entry in its log.
-            is_popular = found.tier_index == HOT and self._store.directory.was_read(key, slot)
+            is_popular = found.tier_index == HOT and self.store.directory.was_read(key, slot)
             is_optional = bool(found.flags & PERSISTENT) or not is_popular
             # A write that another holder or a ledger may lack must enter the uncommitted suffix.
-            is_optional &= key not in unsettled and key not in self._store.ledger_index.dirty
-            self._sender.send_backfill(job.node, slot, key, *found[:4], is_optional)
+            is_optional &= key not in unsettled and key not in self.store.ledger_index.dirty
+            self.sender.send_backfill(job.node, slot, key, *found[:4], is_optional)
         else:
-            self._intake.take(found.record(key), slot, found.expires, now)
+            self.intake.take(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
         """Finish a page of keys: tell the receiver which slots are now completely copied."""
@@ -467,7 +467,7 @@ class Backfill(Job):
         job.position %= END
         loss_number = min(map(job.loss_numbers.pop, done), default=0)
         if job.node:
-            self._sender.backfilled(job.node, done, loss_number)
+            self.sender.backfilled(job.node, done, loss_number)
         else:
             self._completeness.complete(done, loss_number)
 

@@ -58,7 +58,7 @@ class Check:
         return version in self.offered.get(slot, ())
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Checks:
     """Finds the entries that a replica still has on disk, so that a backfill can skip them.
 
@@ -68,17 +68,17 @@ class Checks:
         kept: How many entries the owners did not have to send to this node.
     """
 
-    _store: EntryStore
-    _versions: Versions
-    _sender: ReplicationSender
-    _peers: PeerRequests
-    _outbox: Outbox
+    store: EntryStore
+    versions: Versions
+    sender: ReplicationSender
+    peers: PeerRequests
+    outbox: Outbox
 
     def __post_init__(self) -> None:
         self.kept = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        return ("kept_entries", self.kept), ("slots_unchecked", len(self._store.unchecked))
+        return ("kept_entries", self.kept), ("slots_unchecked", len(self.store.unchecked))
 
     # --- the owner --------------------------------------------------------------------------------
 
@@ -105,7 +105,7 @@ class Checks:
                 return
             # An unconfirmed change is sent even if this replica has it, so that it enters the
             # replica's uncommitted suffix.
-            unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
+            unconfirmed = self.sender.unconfirmed_versions() if offer.versions else set()
             versions = iter(offer.versions)
             runs = zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
@@ -113,7 +113,7 @@ class Checks:
             then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
 
         asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << KEY_HASH_BITS))
-        if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
+        if not self.peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
@@ -128,13 +128,11 @@ class Checks:
             same: list[Same] = []
             for slot, key_hashes in spans(slots, check.position, end):
                 # Only its key could tell whether a prefix delete has ended an entry.
-                tombstones = (
-                    tombstone for tombstone in self._store.clears if tombstone.slots[slot]
-                )
+                tombstones = (tombstone for tombstone in self.store.clears if tombstone.slots[slot])
                 marked = {
-                    self._store.hashes.hash_range_of(tombstone.prefix) for tombstone in tombstones
+                    self.store.hashes.hash_range_of(tombstone.prefix) for tombstone in tombstones
                 }
-                for key_hash, address, expires, version in self._versions.entries(slot, key_hashes):
+                for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
                     is_visible = expires > now and not any(key_hash in span for span in marked)
                     if is_visible and check.has(slot, version):
                         same.append((slot, version, expires))
@@ -142,7 +140,7 @@ class Checks:
             check.position = end
             then(same, now)
 
-        self._versions.read(slots, check.position, check.end, known, now)
+        self.versions.read(slots, check.position, check.end, known, now)
 
     def vouch(self, check: Check, same: Iterable[Same]) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
@@ -150,7 +148,7 @@ class Checks:
         for slot, version, expires in same:
             by_slot[slot][version] = expires
         pages = spans(by_slot, check.first, check.end)
-        self._sender.keep(
+        self.sender.keep(
             check.node, [Keep(slot, key_hashes, by_slot[slot]) for slot, key_hashes in pages]
         )
 
@@ -177,11 +175,11 @@ class Checks:
             A refusal, or None if the answer will follow through the outbox once the page is read.
         """
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
-        if not may_answer(slots, version) or self._store.is_loading:
+        if not may_answer(slots, version) or self.store.is_loading:
             return NOT_NOW
         # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
         # that was merely kept would be removed at the end of the backfill.
-        slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
+        slots = sorted(set(slots) - self.sender.uncommitted.slots_of_divergent_writes())
         first = asked.slot << KEY_HASH_BITS | asked.key_hash
 
         def known(end: int, now: float) -> None:
@@ -190,18 +188,18 @@ class Checks:
                 for slot, key_hashes in spans(slots, first, end)
                 if (
                     slot_versions := [
-                        entry[-1] for entry in self._versions.entries(slot, key_hashes)
+                        entry[-1] for entry in self.versions.entries(slot, key_hashes)
                     ]
                 )
             }
             counts = tuple(map(len, by_slot.values()))
             versions = tuple(chain(*by_slot.values()))
             after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
-            self._outbox.answer(
+            self.outbox.answer(
                 origin, (OK, VersionsPage(tuple(by_slot), counts, versions, *after), b"")
             )
 
-        self._versions.read(slots, first, END, known, now)
+        self.versions.read(slots, first, END, known, now)
         return None
 
     def keep(self, keep: Keep) -> None:
@@ -209,10 +207,10 @@ class Checks:
 
         If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.
         """
-        count = self._versions.confirm(*keep)
+        count = self.versions.confirm(*keep)
         self.kept += count
         # 1. We offer x. Then the disk evicts it, or fails.
         # 2. The owner tells us to keep x, and does not send it.
         # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
         if count < len(keep.expiries):
-            self._store.completeness.lose((keep.slot,))
+            self.store.completeness.lose((keep.slot,))

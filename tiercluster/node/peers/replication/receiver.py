@@ -101,7 +101,7 @@ class _Source:
     waiting: Origin | None = None  # of the last message that was confirmed with a lag
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ReplicationReceiver(Job):
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
@@ -109,28 +109,28 @@ class ReplicationReceiver(Job):
       stores them is only restarting.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _tiering: Tiering
-    _replica_state: ReplicaState
-    _outbox: Outbox
-    _purge: Purge
-    _backfill: Backfill
-    _contact: Contact
-    _uncommitted: UncommittedSuffix
-    _checks: Checks
-    _intake: Intake
-    _background: BackgroundBudget
-    _peering: Peering
-    _visits: Visits
+    view: MapView
+    store: EntryStore
+    tiering: Tiering
+    replica_state: ReplicaState
+    outbox: Outbox
+    purge: Purge
+    backfill: Backfill
+    contact: Contact
+    uncommitted: UncommittedSuffix
+    checks: Checks
+    intake: Intake
+    background: BackgroundBudget
+    peering: Peering
+    visits: Visits
 
     def __post_init__(self) -> None:
-        self._node = self._view.node
-        self._throttle = self._background.throttle()
+        self._node = self.view.node
+        self._throttle = self.background.throttle()
         # When to discard the possibly stale entries that no owner has validated.
         self._checks_due = math.inf
-        self._min_epochs = list(self._replica_state.min_epochs)  # as of the last `use_min_epochs`
-        self.temporary_replicas = TemporaryReplicas(self._view.node)
+        self._min_epochs = list(self.replica_state.min_epochs)  # as of the last `use_min_epochs`
+        self.temporary_replicas = TemporaryReplicas(self.view.node)
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
         # The last commit for which an owner waited when the holders last changed.
@@ -146,11 +146,11 @@ class ReplicationReceiver(Job):
 
         The next tick asks for any needed backfills at once.
         """
-        known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
+        known = {m.id: m.incarnation for m in self.view.map.members if m.state is NodeState.UP}
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
                 del self._sources[node]
-        self.temporary_replicas.use_map(self._view.map, now)
+        self.temporary_replicas.use_map(self.view.map, now)
         self._request_at = 0.0
         self._is_asking = True
 
@@ -160,9 +160,9 @@ class ReplicationReceiver(Job):
         A changed minimum epoch shows that the slot's entries have been hidden as possibly stale.
         They must not be sent to other replicas if this node becomes the owner.
         """
-        before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
-        if self._uncommitted:
-            self._uncommitted.pop(
+        before, self._min_epochs = self._min_epochs, list(self.replica_state.min_epochs)
+        if self.uncommitted:
+            self.uncommitted.pop(
                 {slot for slot, was in enumerate(before) if was != self._min_epochs[slot]}
             )
 
@@ -172,8 +172,8 @@ class ReplicationReceiver(Job):
         `UncommittedSuffix`, which keeps recent changes for resending after a failover, uses it to
         recognize the changes of previous owners.
         """
-        sources = {member.id: member.incarnation for member in self._view.map.members}
-        return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
+        sources = {member.id: member.incarnation for member in self.view.map.members}
+        return lambda slot: sources.get(self.replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
         """Have slots resynchronized where this replica has writes that a new owner may lack.
@@ -182,31 +182,31 @@ class ReplicationReceiver(Job):
         replicas. They are marked as divergent, so that the resynchronization overwrites or removes
         them.
         """
-        state = self._replica_state
-        if state.since_version == self._view.version:
-            self._awaited_before = self._store.ledger_index.awaited
-        slots = self._uncommitted.mark_divergent(self._source_of_slot())
+        state = self.replica_state
+        if state.since_version == self.view.version:
+            self._awaited_before = self.store.ledger_index.awaited
+        slots = self.uncommitted.mark_divergent(self._source_of_slot())
         if slots:
             state.doubt(slots, now)
-            self._store.set_min_epochs(state.min_epochs, state.epoch)
+            self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
         """Free the space of hidden, possibly stale entries that no owner is going to validate."""
-        store = self._store
+        store = self.store
         min_epochs = store.min_epochs
-        me = self._view.me
+        me = self.view.me
         if not store.unchecked or store.is_sealed:
             self._checks_due = math.inf
             return
         self._checks_due = min(self._checks_due, now + UNCHECKED_S)
         is_late = now > self._checks_due
-        is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
+        is_expected = me is not None and _expects_slots(me) and not self.view.is_of_predecessor
         others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
         # A log of changes may cover any absence, so suspended rows wait without a deadline.
         # That includes those which were still waiting for a visit when the cluster stopped.
-        if is_expected or self._view.previous.is_stopped:
-            self._visits.bring(store.ledger_index.suspended)
-        waiting = others if is_expected and not is_late else others & self._visits.brought
+        if is_expected or self.view.previous.is_stopped:
+            self.visits.bring(store.ledger_index.suspended)
+        waiting = others if is_expected and not is_late else others & self.visits.brought
         store.forget_packed(others - waiting)
         if not is_late:
             waiting = waiting | store.completeness.incomplete
@@ -234,7 +234,7 @@ class ReplicationReceiver(Job):
         """
         message = request.fields
         assert isinstance(message, Replicate)
-        mine = self._replica_state.incarnation
+        mine = self.replica_state.incarnation
         # A store that is being closed confirms nothing:
         # 1. This node stops, and saves the keys that it owns in the store, marked as clean.
         # 2. One of them moves to A, with this node as its replica, and A writes it.
@@ -252,13 +252,13 @@ class ReplicationReceiver(Job):
                 why = _GAP
         if why:
             self._refused += 1
-        pressure = self._tiering.pressure
+        pressure = self.tiering.pressure
         is_query = message.seq == QUERY_SEQ
         rest_ms = self._count_copies(message, now) if OP_COPY in message.kinds and not why else 0
         lag = None
         source = self._sources[message.node] if applied else None
         if source is not None and source.lag.due:
-            lag = source.lag.report(self._store.ledger_index)
+            lag = source.lag.report(self.store.ledger_index)
             source.waiting = origin
         confirmed = Confirmed(
             mine,
@@ -269,25 +269,25 @@ class ReplicationReceiver(Job):
             is_query,
             rest_ms,
             lag,
-            self._store.ledger_index.durable,
+            self.store.ledger_index.durable,
         )
         return OK, confirmed, b""
 
     def report_commit(self) -> None:
         """Confirm again to the owners that wait for this ledger, as it has committed or is void."""
-        ledger = self._store.ledger_index
+        ledger = self.store.ledger_index
         for source in self._sources.values():
             if source.lag.due and source.waiting:
                 confirmed = Confirmed(
-                    self._replica_state.incarnation,
+                    self.replica_state.incarnation,
                     source.epoch,
                     source.applied,
                     why="",
-                    pressure=self._tiering.pressure,
+                    pressure=self.tiering.pressure,
                     lag=source.lag.report(ledger),
                     durable=ledger.durable,
                 )
-                self._outbox.answer(source.waiting, (OK, confirmed, b""))
+                self.outbox.answer(source.waiting, (OK, confirmed, b""))
 
     def _count_copies(self, message: Replicate, now: float) -> int:
         """Charge the entries copied in this message to the time budget for background work.
@@ -309,10 +309,10 @@ class ReplicationReceiver(Job):
         # 1. We apply x = 2, and our ledger still has x = 1. The owner dies.
         # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
         # 3. We crash, and restore x = 1.
-        ledger = self._store.ledger_index
+        ledger = self.store.ledger_index
         if min(self._awaited_before, ledger.awaited) > ledger.durable:
             return False
-        state = self._replica_state
+        state = self.replica_state
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
         return is_kept and state.has_table_of(version)
 
@@ -324,9 +324,9 @@ class ReplicationReceiver(Job):
             version: The version of the sender's map.
             mine: This node's incarnation.
         """
-        if version > self._view.version:
+        if version > self.view.version:
             return _BEHIND
-        sender = self._view.map.member(message.node)
+        sender = self.view.map.member(message.node)
         is_up = sender is not None and sender.state is NodeState.UP
         if not is_up or sender is None or sender.incarnation != message.incarnation:
             return _OTHER_INCARNATION
@@ -340,7 +340,7 @@ class ReplicationReceiver(Job):
         # 2. Another map moves the key back to A, and the delayed message arrives.
         # 3. It would replace B's acknowledged value with an older one.
         # From `since_version` on both nodes have the same table, so the slots need no check.
-        return _OLD_MAP if version < self._replica_state.since_version else ""
+        return _OLD_MAP if version < self.replica_state.since_version else ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
         """Apply an accepted message atomically.
@@ -357,16 +357,16 @@ class ReplicationReceiver(Job):
         source.applied = message.seq
         self._messages += 1
         if message.durable:
-            self._contact.note_commit(message.node, message.durable)
-        self._replica_state.dedup_window.message_from(message.node, now)
+            self.contact.note_commit(message.node, message.durable)
+        self.replica_state.dedup_window.message_from(message.node, now)
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         if message.idempotency_keys != bytes(len(message.idempotency_keys)):
-            self._replica_state.dedup_window.note_write(now)
-            if now >= self._background.waits_until:
-                self._background.note_request(now)
+            self.replica_state.dedup_window.note_write(now)
+            if now >= self.background.waits_until:
+                self.background.note_request(now)
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         if message.logs:
-            self._peering.follow(message.node, message.logs)
+            self.peering.follow(message.node, message.logs)
         columns = self._apply_ops(message, body, sent_at, now)
         clear = None
         if message.kept:
@@ -374,33 +374,33 @@ class ReplicationReceiver(Job):
         if message.kept or message.backfilled:
             self._checks_due = now + UNCHECKED_S
         if message.cleared and message.prefix:
-            table = enumerate(self._replica_state.table)
+            table = enumerate(self.replica_state.table)
             replicated = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
             slots = sorted(replicated.intersection(message.cleared))
-            self._purge.clear(message.prefix, slots, message.cleared_version, now)
+            self.purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
-        if self._store.ledger_index.dirty or self._store.ledger_index.cleared:
+        if self.store.ledger_index.dirty or self.store.ledger_index.cleared:
             self._note_lag(source.lag, message)
-        if message.position > message.replicated or message.lag or self._uncommitted:
+        if message.position > message.replicated or message.lag or self.uncommitted:
             ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
             self._add_to_uncommitted(message, ops, clear)
         if message.backfilled:
-            self._replica_state.backfilled(message.node, message.backfilled, message.ticket)
-            self._store.end_checks(message.backfilled)
+            self.replica_state.backfilled(message.node, message.backfilled, message.ticket)
+            self.store.end_checks(message.backfilled)
             self._forget_divergent_writes(
-                set(message.backfilled) - self._store.completeness.incomplete
+                set(message.backfilled) - self.store.completeness.incomplete
             )
-        self._tiering.make_room(now)
+        self.tiering.make_room(now)
 
     def _apply_keeps(self, message: Replicate, sent_at: float) -> None:
         """Make visible the entries on this disk that their owner has declared current."""
         for keep in keeps_in(message, sent_at):
-            if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
-                self._checks.keep(keep)
+            if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
+                self.checks.keep(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
         """Record the commit of this ledger for which the answers about a message must wait."""
-        ledger = self._store.ledger_index
+        ledger = self.store.ledger_index
         ops = zip(message.keys, message.kinds, message.flags, strict=True)
         dues = [ledger.due_for((key,)) if is_change(kind, flags) else 0 for key, kind, flags in ops]
         # A prefix also covers the evicted rows, which have left the index but not yet the disk.
@@ -415,17 +415,17 @@ class ReplicationReceiver(Job):
         """
         lag = message.lag
         due = lag.due if lag and message.seq <= lag.seq else 0
-        self._uncommitted.add(message.incarnation, message.position, ops, clear, due)
+        self.uncommitted.add(message.incarnation, message.position, ops, clear, due)
         durable = message.durable if lag else math.inf
-        self._uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
+        self.uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
         """Delete a previous owner's writes in these slots that the current owner never had.
 
         Otherwise this node could later take over, and serve those values.
         """
-        for op in self._uncommitted.pop_divergent_writes(slots):
-            self._store.forget(op.key, op.slot)
+        for op in self.uncommitted.pop_divergent_writes(slots):
+            self.store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
         """Store a message's changes, and return them as columns.
@@ -433,7 +433,7 @@ class ReplicationReceiver(Job):
         Their idempotency keys are recorded, so that this node recognizes retries if it becomes the
         owner.
         """
-        tiering = self._tiering
+        tiering = self.tiering
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
         expiries = [NEVER] * len(slots)
@@ -442,11 +442,11 @@ class ReplicationReceiver(Job):
         columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
         kinds = message.kinds
-        if self._store.change_log.slots:
+        if self.store.change_log.slots:
             are_changes = [kind in _CHANGES for kind in kinds]
             changed = [*compress(message.keys, are_changes)], [*compress(slots, are_changes)]
-            self._store.change_log.note_keys(*changed)
-        if OP_COPY in kinds and self._intake.takes_all(message.flags):
+            self.store.change_log.note_keys(*changed)
+        if OP_COPY in kinds and self.intake.takes_all(message.flags):
             kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
         if any(kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
             for kind, slot, key, version, flags, expires, value in zip(
@@ -455,16 +455,16 @@ class ReplicationReceiver(Job):
                 if kind == OP_PUT:
                     tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
                 elif kind == OP_COPY:
-                    self._intake.take(Record(key, version, flags, value), slot, expires, now)
+                    self.intake.take(Record(key, version, flags, value), slot, expires, now)
                 elif kind == OP_RESENT:
-                    self._intake.place(Record(key, version, flags, value), slot, expires, now)
+                    self.intake.place(Record(key, version, flags, value), slot, expires, now)
                 elif kind == OP_DROP:
-                    self._store.forget(key, slot)
+                    self.store.forget(key, slot)
                 elif kind == OP_TOUCH:
-                    self._store.retime(key, slot, expires)
+                    self.store.retime(key, slot, expires)
         marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if BY_KEY in marks:
-            self._outbox += sets_in(message)
+            self.outbox += sets_in(message)
         if marks.count(BY_KEY) == len(marks):
             return columns
         for at, mark in enumerate(marks):
@@ -499,7 +499,7 @@ class ReplicationReceiver(Job):
             fields = Counter(found=True, integer=True, value=total, version=version)
         else:
             fields = Stored((version,))
-        self._outbox.append(Remembered(client, rid, left_s, fields, slot))
+        self.outbox.append(Remembered(client, rid, left_s, fields, slot))
 
     # --- missing entries ------------------------------------------------------------------------
 
@@ -510,9 +510,9 @@ class ReplicationReceiver(Job):
 
     def tick(self, now: float) -> None:
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
-        me = self._view.me
+        me = self.view.me
         self.release_unchecked(now)
-        if self._replica_state.is_fully_synced or me is None:
+        if self.replica_state.is_fully_synced or me is None:
             self._is_asking = self.is_put_off = False
             return
         if now < self._request_at:
@@ -521,30 +521,30 @@ class ReplicationReceiver(Job):
         self._messages_then = self._messages
         self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
         self._is_asking = self.is_put_off = False
-        if self._tiering.pressure & Pressure.NO_ROOM:
+        if self.tiering.pressure & Pressure.NO_ROOM:
             return
         put_off = self.put_off(now)
-        for owner, wanted in self._replica_state.wanted(now).items():
-            member = self._view.map.member(owner)
+        for owner, wanted in self.replica_state.wanted(now).items():
+            member = self.view.map.member(owner)
             slots = [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
                 self._is_asking = True
-                loss_number = self._store.completeness.loss_number
+                loss_number = self.store.completeness.loss_number
                 fields = StartBackfill(
                     self._node, me.incarnation, member.incarnation, tuple(slots), loss_number
                 )
-                self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
+                self.outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 
     def put_off(self, now: float) -> set[int]:
         """Return the slots not worth copying here, as their usual node is only restarting."""
-        return self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
+        return self.temporary_replicas.slots(self.view.map, self.contact.handing_over, now)
 
     @property
     def waits_for_room(self) -> bool:
         """Whether slots are incomplete only because this node has no room for the rest."""
-        state = self._store.completeness
-        is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
+        state = self.store.completeness
+        is_full = bool(self.tiering.pressure & Pressure.NO_ROOM)
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, message: StartBackfill) -> Answer:
@@ -552,28 +552,28 @@ class ReplicationReceiver(Job):
 
         Slots that this node does not own, or that the sender does not hold, are ignored.
         """
-        me = self._view.me
-        sender = self._view.map.member(message.node)
+        me = self.view.me
+        sender = self.view.map.member(message.node)
         is_ours = me is not None and me.incarnation == message.to
         if not is_ours or sender is None or sender.incarnation != message.incarnation:
             return _STALE_BACKFILL
-        table = self._replica_state.table
+        table = self.replica_state.table
         good = tuple(
             s
             for s in message.slots
             if 0 <= s < len(table) and table[s][:1] == (self._node,) and message.node in table[s]
         )
         if good:
-            self._backfill.begin(message.node, good, message.ticket)
+            self.backfill.begin(message.node, good, message.ticket)
         return ACK
 
     def counters(self) -> Counters:
         return (
             ("copies_taken", self._applied_ops),
             ("copies_not_taken", self._refused),
-            ("slots_kept", self._replica_state.kept),
-            ("slots_lost", self._replica_state.slots_lost),
-            ("slots_to_backfill", self._replica_state.missing),
+            ("slots_kept", self.replica_state.kept),
+            ("slots_lost", self.replica_state.slots_lost),
+            ("slots_to_backfill", self.replica_state.missing),
             ("backfill_waits_for_room", int(self.waits_for_room)),
             ("backfill_waits_for_restart", int(self.is_put_off)),
         )

@@ -104,7 +104,7 @@ class _Copies(Enum):
     LACKING = auto()
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
@@ -113,30 +113,30 @@ class Reconciler(Job):
     only while another member restarts.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _recent: RecentReads
-    _reads: BlockReads
-    _replica_state: ReplicaState
-    _sender: ReplicationSender
-    _backfill: Backfill
-    _intake: Intake
-    _rule: SecondCopies
-    _peers: PeerRequests
-    _outbox: Outbox
-    _background: BackgroundBudget
+    view: MapView
+    store: EntryStore
+    recent_reads: RecentReads
+    block_reads: BlockReads
+    replica_state: ReplicaState
+    sender: ReplicationSender
+    backfill: Backfill
+    intake: Intake
+    second_copies: SecondCopies
+    peers: PeerRequests
+    outbox: Outbox
+    background: BackgroundBudget
     put_off: Callable[[float], Container[int]]
 
     def __post_init__(self) -> None:
-        self._ledger_index = self._store.ledger_index
+        self._ledger_index = self.store.ledger_index
         self._offers = _Offers(
-            self._view,
-            self._store,
-            self._reads,
-            self._peers,
-            self._rule,
+            self.view,
+            self.store,
+            self.block_reads,
+            self.peers,
+            self.second_copies,
             self._evict,
-            self._background,
+            self.background,
         )
         # Rows numbered above `_young_after` were written recently. Every YOUNG_S it advances to
         # `_last_row`, the ledger's newest row one period earlier.
@@ -160,7 +160,7 @@ class Reconciler(Job):
         return (
             ("rows_to_copy", self.lacking if offers.copies is _Copies.CHECKING else 0),
             ("rows_too_large", min(offers.too_large, self.lacking)),
-            ("copies_declined", self._intake.declined),
+            ("copies_declined", self.intake.declined),
         )
 
     @property
@@ -174,7 +174,7 @@ class Reconciler(Job):
         """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
         rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
-        return Amount(rows.values, self._store.budget.room_of_rows(rows.size_bytes))
+        return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
 
     @property
     def keeps_last_copies(self) -> bool:
@@ -193,8 +193,8 @@ class Reconciler(Job):
         return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
 
     def use_map(self) -> None:
-        self._store.completeness.use_larger_disks(self._rule.filled_first(self._view.node))
-        self._offers.use_holders(self._replica_state.residents)
+        self.store.completeness.use_larger_disks(self.second_copies.filled_first(self.view.node))
+        self._offers.use_holders(self.replica_state.residents)
 
     def tick(self, now: float) -> None:
         if now >= self._aged_at + YOUNG_S:
@@ -202,11 +202,11 @@ class Reconciler(Job):
             self._last_row = self._ledger_index.last_row
             self._aged_at = now
             self._doubt_misses()
-        if self._recent.is_due(now):
+        if self.recent_reads.is_due(now):
             self.share_reads(now)
-        if not self._view.map.is_replicating:  # no other node has what this one lacks
-            self._store.completeness.forget_partly_stored()
-        self._intake.tick(now)
+        if not self.view.map.is_replicating:  # no other node has what this one lacks
+            self.store.completeness.forget_partly_stored()
+        self.intake.tick(now)
         if self._ledger_index.too_large:
             self._say_too_large()
         self._offers.tick(now)
@@ -219,7 +219,7 @@ class Reconciler(Job):
         Returns:
             For an offer, a `RowState` for each key. Otherwise an acknowledgment.
         """
-        if self._store.is_sealed:
+        if self.store.is_sealed:
             return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else ACK
         match args:
             case NoteReads():
@@ -227,7 +227,7 @@ class Reconciler(Job):
             case RowsEvicted():
                 self._follow(args, now)
             case WantRows():
-                self._backfill.repair(args.node, args.keys)
+                self.backfill.repair(args.node, args.keys)
             case OfferRows():
                 return OK, RowStates(self._consider(args, now)), b""
         return ACK
@@ -239,14 +239,14 @@ class Reconciler(Job):
         """
         for at in range(0, count, MAX_OFFERED_ROWS):
             fields = make(slice(at, at + MAX_OFFERED_ROWS))
-            self._outbox.append(ToPeer(node, kind, fields, b"", 0))
+            self.outbox.append(ToPeer(node, kind, fields, b"", 0))
 
     def _by_other_holder(self, keys: Keys) -> dict[str, list[bytes]]:
         by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
-            for node in self._replica_state.table[slot]:
+            for node in self.replica_state.table[slot]:
                 by_node[node].append(key)
-        by_node.pop(self._view.node, None)
+        by_node.pop(self.view.node, None)
         return by_node
 
     # --- reads ------------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ class Reconciler(Job):
         Only the owner sees reads, so replicas would otherwise evict popular values.
         """
         ledger = self._ledger_index
-        counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
+        counts = self.recent_reads.pop(now, is_wanted=ledger.is_used or self.sender.is_on)
         keys = [*zip(counts, slots_of([*counts]), strict=True)]
         worths = dict[bytes, int]()
         for key, slot in keys:
@@ -270,7 +270,7 @@ class Reconciler(Job):
             self._tell(node, Kind.NOTE_READS, note, len(held))
 
     def _reads_of(self, keys: tuple[bytes, ...], worths: tuple[int, ...], some: slice) -> Fields:
-        return NoteReads(self._view.node, keys[some], worths[some])
+        return NoteReads(self.view.node, keys[some], worths[some])
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
@@ -278,7 +278,7 @@ class Reconciler(Job):
         Also tell the owner which of the costly or often-read values among them are missing here. A
         value may have become popular only after this node had evicted or declined it.
         """
-        store = self._store
+        store = self.store
         lacking = list[bytes]()
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
             is_row = bytes_in(worth) > 1
@@ -288,9 +288,9 @@ class Reconciler(Job):
                 self._note_read_without_row(key, slot, hits_in(worth))
             is_due = store.ledger_index.is_open and slot not in store.completeness.incomplete
             is_missed = is_row and is_due and is_valuable(band_in(worth))
-            if is_missed and self._intake.without_need(key, slot, worth, now) is None:
+            if is_missed and self.intake.without_need(key, slot, worth, now) is None:
                 lacking.append(key)
-        if note.node in self._view.others_up:
+        if note.node in self.view.others_up:
             self._say_evicted(note.node, lacking, NOT_TO_FOLLOW)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
@@ -301,7 +301,7 @@ class Reconciler(Job):
         """
         ledger = self._ledger_index
         before = ledger.worth(key, slot) if ledger.is_used else 0
-        self._store.note_read_elsewhere(key, slot, hits)
+        self.store.note_read_elsewhere(key, slot, hits)
         if before and not is_valuable(band_in(before)) and (found := ledger.find(key, slot)):
             ledger.worths.note_copies(found[0], is_lacking=True)
 
@@ -313,22 +313,22 @@ class Reconciler(Job):
         Args:
             keys: Pairs of a key and its slot.
         """
-        budget = self._store.budget
-        owned = self._store.owned
-        if not self._view.map.is_replicating or self._store.is_sealed:
+        budget = self.store.budget
+        owned = self.store.owned
+        if not self.view.map.is_replicating or self.store.is_sealed:
             return
         alone = Keys()
         wanted_back = Keys()
-        is_joining = is_new(self._view, self._view.node)
+        is_joining = is_new(self.view, self.view.node)
         for key, slot in keys:
-            if is_joining or slot in self._rule.extra:
-                self._store.completeness.note_partly_stored((slot,))
+            if is_joining or slot in self.second_copies.extra:
+                self.store.completeness.note_partly_stored((slot,))
                 wanted_back.append((key, slot))
-            elif slot in self._rule.filled_first(self._view.node):
-                self._store.completeness.note_partly_stored((slot,))
+            elif slot in self.second_copies.filled_first(self.view.node):
+                self.store.completeness.note_partly_stored((slot,))
                 alone.append((key, slot))
             elif owned[slot] and not budget.is_short:
-                self._sender.evict(slot, key)
+                self.sender.evict(slot, key)
             else:
                 alone.append((key, slot))
         for node, held in self._by_other_holder(alone).items():
@@ -342,17 +342,17 @@ class Reconciler(Job):
         Those may still have what this node has evicted or declined. Marking a slot only at each
         eviction would be too late: a read can find a value gone before its eviction is reported.
         """
-        store = self._store
-        slots = self._rule.filled_first(self._view.node).difference(
+        store = self.store
+        slots = self.second_copies.filled_first(self.view.node).difference(
             store.completeness.partly_stored
         )
-        if slots and (self._intake.declined or store.left["evicted"]):
+        if slots and (self.intake.declined or store.left["evicted"]):
             store.completeness.note_partly_stored(slots.intersection(store.kept))
 
     def _say_too_large(self) -> None:
         keys = [*self._ledger_index.take_too_large().items()]
         # The log may take such an entry, but evicts it without telling the other holders.
-        self._store.completeness.note_partly_stored(slot for _, slot in keys)
+        self.store.completeness.note_partly_stored(slot for _, slot in keys)
         for node, held in self._by_other_holder(keys).items():
             self._say_evicted(node, held, NOT_TO_FOLLOW)
 
@@ -365,7 +365,7 @@ class Reconciler(Job):
     def _follow(self, evicted: RowsEvicted, now: float) -> None:
         """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
         ledger = self._ledger_index
-        budget = self._store.budget
+        budget = self.store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
             id, expires = ledger.find(key, slot) or (0, now)
             if expires <= now:
@@ -385,10 +385,10 @@ class Reconciler(Job):
                 ledger.counts["lost_in_handover"] += 1
 
     def _evict(self, key: bytes, slot: int) -> None:
-        self._store.forget(key, slot)
-        self._store.left["evicted"] += 1
-        if self._store.owned[slot]:
-            self._sender.evict(slot, key)
+        self.store.forget(key, slot)
+        self.store.left["evicted"] += 1
+        if self.store.owned[slot]:
+            self.sender.evict(slot, key)
 
     # --- copies -----------------------------------------------------------------------------------
 
@@ -398,24 +398,24 @@ class Reconciler(Job):
         The values always come through their owners. The result is the reply to the offer: one
         `RowState` byte for each key, such as HELD, WANTED or FULL.
         """
-        table = self._replica_state.table
+        table = self.replica_state.table
         put_off = self.put_off(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
-            if self._view.node in table[slot]:
+            if self.view.node in table[slot]:
                 self._ledger_index.note_hits(key, slot, hits_in(worth))
-                states.append(self._intake.consider(key, slot, worth, offer, put_off, now))
+                states.append(self.intake.consider(key, slot, worth, offer, put_off, now))
             else:
                 states.append(RowState.LACKING)
         by_owner = defaultdict[str, list[bytes]](list)
-        for key in self._intake.pop_unasked():
+        for key in self.intake.pop_unasked():
             by_owner[table[slot_of(key)][0]].append(key)
         for owner, keys in by_owner.items():
-            if owner == self._view.node:
-                self._backfill.repair("", keys)
+            if owner == self.view.node:
+                self.backfill.repair("", keys)
             else:
-                want = WantRows(self._view.node, tuple(keys))
-                self._outbox.append(ToPeer(owner, Kind.WANT_ROWS, want, b"", 0))
+                want = WantRows(self.view.node, tuple(keys))
+                self.outbox.append(ToPeer(owner, Kind.WANT_ROWS, want, b"", 0))
         return bytes(states)
 
 

@@ -60,32 +60,32 @@ ASKED_KEYS = 1000  # in one message
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ReplicaReads:
     """Lets an owner fetch entries and lists of keys from the replicas of incomplete slots.
 
     A replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed.
     """
 
-    _sender: ReplicationSender
-    _state: ReplicaState
-    _tiering: Tiering
-    _peers: PeerRequests
-    _hashes: KeyHashes
+    sender: ReplicationSender
+    replica_state: ReplicaState
+    tiering: Tiering
+    peers: PeerRequests
+    hashes: KeyHashes
     silent_s: float
 
     def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
         self._whole: set[int] = set()  # see `have_all`
-        self.forget = self._sender.unwatch
-        self.is_new = self._state.is_new
+        self.forget = self.sender.unwatch
+        self.is_new = self.replica_state.is_new
 
     def use_timeout_multiplier(self, factor: float) -> None:
         self.timeout_multiplier = factor
 
     def exist(self, slot: int) -> bool:
         """Whether the slot has a replica that can be asked."""
-        return bool(self._sender.replicas_of(slot))
+        return bool(self.sender.replicas_of(slot))
 
     def have_all(self, slot: int) -> bool:
         """Whether a replica said that the slot was complete, when it last listed its keys."""
@@ -106,7 +106,7 @@ class ReplicaReads:
         entries = query.from_replicas
         by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
-            for node in self._sender.replicas_of(slot):
+            for node in self.sender.replicas_of(slot):
                 by_node[node].append(key)
         batches = [
             (node, node_keys[at : at + ASKED_KEYS])
@@ -119,9 +119,9 @@ class ReplicaReads:
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
             if reply is None:
-                self._sender.contact.expect((node,), now)
+                self.sender.contact.expect((node,), now)
             silent_s = self.silent_s * self.timeout_multiplier
-            is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
+            is_silent = reply is None and node in self.sender.contact.silent(now, silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown
             for key, outcome in zip(asked, found, strict=True):
@@ -143,7 +143,7 @@ class ReplicaReads:
         # 1. We lack a key, and ask the replica, which sends its value.
         # 2. Meanwhile a client deletes the key here.
         # 3. The value arrives. A backfill would store it, and the key would be back.
-        self._sender.watch(entries, [key for _, asked in batches for key in asked])
+        self.sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
             must_be_sure = query.shows_out and query.doubts_absence
             step_bytes = query.max_bytes if query.is_background else 0
@@ -152,7 +152,7 @@ class ReplicaReads:
             )
             done = partial(finish, node, asked)
             timeout_s = min((query.until - now) / 2, TIMEOUT_S)
-            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
+            if not self.peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
                 done(None, now)
         return bool(batches)
 
@@ -163,13 +163,13 @@ class ReplicaReads:
         this removes the key from the pending answers, so the key is looked up again.
         """
         slot = slot_of(key)
-        self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
-        self._sender.adopt(slot, key, divergent_write)
+        self.tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
+        self.sender.adopt(slot, key, divergent_write)
         # From now on this node cannot tell whether a write in doubt was applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
         # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
-        self._state.adopted(slot, now)
+        self.replica_state.adopted(slot, now)
 
     def keys(
         self,
@@ -190,12 +190,12 @@ class ReplicaReads:
             now: Monotonic seconds.
             most: The page size for each replica; 0 for the default.
         """
-        if not self._sender.unpeered().isdisjoint(slots):
+        if not self.sender.unpeered().isdisjoint(slots):
             then(None, now)
             return
         by_node = defaultdict[str, list[int]](list)
         for slot in slots:
-            for node in self._sender.replicas_of(slot):
+            for node in self.sender.replicas_of(slot):
                 by_node[node].append(slot)
         asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
         pages: list[ReplicaPage | None] = []
@@ -203,9 +203,9 @@ class ReplicaReads:
         # 1. The owner stores a key and sends it on. Then its tier fails.
         # 2. The replica lists its keys before it has that one, and the slot counts as complete.
         # 3. The replica confirms the write, the client is told that it is done, and reads miss.
-        changed = self._sender.unconfirmed_keys(set(slots), now)
+        changed = self.sender.unconfirmed_keys(set(slots), now)
         late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
-        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
+        cleared = self.sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
 
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
@@ -214,16 +214,16 @@ class ReplicaReads:
                 return
             if not prefix and all(pages):
                 lacking = Counter(slot for page in pages if page for slot in page.lacking)
-                self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
+                self.replica_state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
                 self._whole.difference_update(slots)
                 self._whole.update(s for page in pages if page for s in page.whole if s in asked_of)
-            page = _joined(pages, late, first, self._hashes)
+            page = _joined(pages, late, first, self.hashes)
             is_in_doubt = page and cleared and any(any_selects(cleared, key) for key in page[0])
             then(None if is_in_doubt else page, now)
 
         for node, held in by_node.items():
             asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << KEY_HASH_BITS), most)
-            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
+            if not self.peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
             then(([], END), now)
@@ -282,7 +282,7 @@ def _joined(
     return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ReplicaAnswers:
     """The replica's side: answers an owner's requests for entries and for lists of keys.
 
@@ -291,17 +291,17 @@ class ReplicaAnswers:
     this node's failed tiers (`Backfill.gives_up`).
     """
 
-    _lookup: Lookup
-    _walk: Walk
-    _completeness: Completeness
-    _uncommitted: UncommittedSuffix
-    _outbox: Outbox
-    _background: BackgroundBudget
+    lookup: Lookup
+    walk: Walk
+    completeness: Completeness
+    uncommitted: UncommittedSuffix
+    outbox: Outbox
+    background: BackgroundBudget
     may_answer: Callable[[Sequence[int], int], bool]
     gives_up: Callable[[float], bool]
 
     def __post_init__(self) -> None:
-        self._throttle = self._background.throttle()
+        self._throttle = self.background.throttle()
 
     def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
         """As a replica, answer the owner's request for entries that it lacks.
@@ -315,7 +315,7 @@ class ReplicaAnswers:
         """
         slots = slots_of(asked.keys)
         count = len(asked.keys)
-        divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
+        divergent_writes = [*map(self.uncommitted.is_divergent, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self.may_answer(slots, version):
@@ -342,7 +342,7 @@ class ReplicaAnswers:
             max_bytes = min(asked.step_bytes, self._throttle.step(now).size_bytes)
         shows_out = asked.must_be_sure or (asked.is_backfill and not self.gives_up(now))
         query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
-        return self._lookup.run(query, now)
+        return self.lookup.run(query, now)
 
     def keys(self, asked: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
         """Answer an owner's request for a page of keys.
@@ -357,13 +357,13 @@ class ReplicaAnswers:
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or not self.may_answer(slots, version):
-                self._outbox.answer(origin, NOT_NOW)
+                self.outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
-            lacking = tuple(filter(self._completeness.lacks_for_good, slots))
-            whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
-            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
+            lacking = tuple(filter(self.completeness.lacks_for_good, slots))
+            whole = tuple(slot for slot in slots if slot not in self.completeness.incomplete)
+            self.outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
         if not self.may_answer(slots, version):
             return _NO_REPLICA
@@ -371,5 +371,5 @@ class ReplicaAnswers:
         most = min(asked.most or PAGE, PAGE)
         gives_up = bool(asked.prefix) or self.gives_up(now)  # a backfill has no prefix
         listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)
-        self._walk.keys(listing, listed, now)
+        self.walk.keys(listing, listed, now)
         return None

@@ -36,7 +36,7 @@ ASK_AGAIN_S = 0.1  # after a holder has said that it is not done
 _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Visits(Job):
     """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
 
@@ -48,12 +48,12 @@ class Visits(Job):
             other nodes may lack.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _state: ReplicaState
-    _sender: ReplicationSender
-    _returns: Returns
-    _peers: PeerRequests
+    view: MapView
+    store: EntryStore
+    replica_state: ReplicaState
+    sender: ReplicationSender
+    returns: Returns
+    peers: PeerRequests
 
     def __post_init__(self) -> None:
         self.brought: set[int] = set()
@@ -71,10 +71,10 @@ class Visits(Job):
 
         They moved away while this node or its disk was absent, so their new nodes may lack values.
         """
-        if not self.brought or self._store.has_entries_out:
+        if not self.brought or self.store.has_entries_out:
             return ()
-        residents = self._state.residents
-        return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
+        residents = self.replica_state.residents
+        return tuple(sorted(s for s in self.brought if self.view.node not in residents[s]))
 
     def bring(self, slots: Iterable[int]) -> None:
         """Record that this node has persistent values of these slots which others may lack."""
@@ -85,13 +85,13 @@ class Visits(Job):
 
         A new owner may not have been told of the values that this node has restored from its disk.
         """
-        completeness = self._store.completeness
+        completeness = self.store.completeness
         before = self._owners
-        self._owners = {slot: self._state.owner_of(slot) for slot in completeness.visited}
+        self._owners = {slot: self.replica_state.owner_of(slot) for slot in completeness.visited}
         self._questions = None
         for slot, _ in self._owners.items() - before.items():
             self.brought.add(slot)
-            if slot not in self._store.ledger_index.suspended:
+            if slot not in self.store.ledger_index.suspended:
                 completeness.pass_over((slot,))
 
     def tick(self, now: float) -> None:
@@ -101,13 +101,13 @@ class Visits(Job):
         """
         if not self.brought:
             return
-        store = self._store
+        store = self.store
         self.brought &= store.ledger_index.suspended.keys() | self._owners.keys()
         slots = self.brought.intersection(self._owners)
         if not slots:
             return
         unrestored = (*store.ledger_index.restoring, *store.completeness.passed_over)
-        if not (slots.isdisjoint(unrestored) and self._returns.has_told(slots)):
+        if not (slots.isdisjoint(unrestored) and self.returns.has_told(slots)):
             self._questions = None
         elif self._questions is None:
             self._questions = self._questions_about(slots)
@@ -122,7 +122,7 @@ class Visits(Job):
         Only a resynchronization with the owner shows which of those values are lost. So this node
         requests one, and stays until `losses` has counted them.
         """
-        store = self._store
+        store = self.store
         refused = {slot for slot, rows in store.ledger_index.suspended.items() if rows.is_refused}
         uncounted = store.missing.slots.keys() - store.completeness.incomplete
         store.completeness.use_visits(store.completeness.visited - refused)
@@ -133,11 +133,11 @@ class Visits(Job):
 
         The owners come first, because they tell the replicas that there is more to fetch.
         """
-        relied = {member.id for member in relied_on(self._view.map.serving)}
+        relied = {member.id for member in relied_on(self.view.map.serving)}
         owned = defaultdict[str, list[int]](list)
         replicated = defaultdict[str, list[int]](list)
         for slot in sorted(slots):
-            owner, *replicas = self._state.residents[slot]
+            owner, *replicas = self.replica_state.residents[slot]
             owned[owner].append(slot)
             for node in relied.intersection(replicas):
                 replicated[node].append(slot)
@@ -148,7 +148,7 @@ class Visits(Job):
         node, question = questions[0]
         answered = partial(self._answered, questions)
         self._is_asking = True
-        if not self._peers.send(node, Kind.HAS_FETCHED, question, b"", answered, now):
+        if not self.peers.send(node, Kind.HAS_FETCHED, question, b"", answered, now):
             answered(None, now)
 
     def _answered(self, questions: _Questions, reply: Reply | None, now: float) -> None:
@@ -171,9 +171,11 @@ class Visits(Job):
             An acknowledgment if the guest may leave, and otherwise a request to ask again.
         """
         slots = set(question.slots)
-        is_peered = self._state.has_table_of(version) and slots.isdisjoint(self._sender.unpeered())
-        is_relied_on = self._view.me in relied_on(self._view.map.serving)
-        is_fetching = is_relied_on and not slots.isdisjoint(self._store.completeness.incomplete)
-        if is_peered and self._returns.has_told(slots) and not is_fetching:
+        is_peered = self.replica_state.has_table_of(version) and slots.isdisjoint(
+            self.sender.unpeered()
+        )
+        is_relied_on = self.view.me in relied_on(self.view.map.serving)
+        is_fetching = is_relied_on and not slots.isdisjoint(self.store.completeness.incomplete)
+        if is_peered and self.returns.has_told(slots) and not is_fetching:
             return ACK
         return NOT_NOW

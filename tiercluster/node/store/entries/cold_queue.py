@@ -112,7 +112,7 @@ class _Wanted:
             deliver(read, now)
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ColdQueue(Job):
     """Sends commands to the cold process, matches its answers, and notices a disk that hangs.
 
@@ -123,9 +123,9 @@ class ColdQueue(Job):
 
     deadline_s: float
     disk: DiskActivity
-    _tier_health: TierHealth
-    _recovery: Recovery
-    _outbox: Outbox
+    tier_health: TierHealth
+    recovery: Recovery
+    outbox: Outbox
 
     def __post_init__(self) -> None:
         self._wanted: deque[_Wanted] = deque()
@@ -180,7 +180,7 @@ class ColdQueue(Job):
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
         size_bytes = sum([len(data) for _, data in blocks])
         request_id = self._begin(finish, now, inf, _WRITES, size_bytes)
-        self._outbox.cold(ColdWrite(request_id, blocks, capacity_bytes))
+        self.outbox.cold(ColdWrite(request_id, blocks, capacity_bytes))
 
     def submit(
         self,
@@ -202,7 +202,7 @@ class ColdQueue(Job):
             The command's request id.
         """
         request_id = self._begin(finish, now, patience_s, _SERVICE)
-        self._outbox.cold(command(request_id))
+        self.outbox.cold(command(request_id))
         return request_id
 
     def transfer(
@@ -229,8 +229,8 @@ class ColdQueue(Job):
         if not self._in_flight:
             self.disk.note_first_command(now)
         self._request_id += 1
-        epoch = self._tier_health.tiers[COLD].breaker.epoch
-        shrinks = self._recovery.begun(COLD)
+        epoch = self.tier_health.tiers[COLD].breaker.epoch
+        shrinks = self.recovery.begun(COLD)
         sent = _Sent(finish, now, patience_s, kind, epoch, shrinks, size_bytes)
         self._in_flight[self._request_id] = sent
         return self._request_id
@@ -278,7 +278,7 @@ class ColdQueue(Job):
             self.waiting -= len(numbers)
             request_id = self._begin(partial(_deliver, batch), now, inf, _READS, size)
             self._in_flight[request_id].reads = batch
-            self._outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first.heads))
+            self.outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first.heads))
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -323,11 +323,11 @@ class ColdQueue(Job):
         match answer:
             case ColdDied(reason):
                 dead = Failure(FailureKind.DEAD, reason)
-                self._tier_health.trip(COLD, dead, now)
+                self.tier_health.trip(COLD, dead, now)
                 for request_id in list(self._in_flight):
                     self._end(request_id, dead, now)
             case ColdFailed(request_id, failure) if request_id == UNASKED:
-                self._tier_health.trip(COLD, failure, now)
+                self.tier_health.trip(COLD, failure, now)
             case ColdFailed(request_id, failure):
                 self._end(request_id, failure, now)
             case ColdActivity():
@@ -347,10 +347,10 @@ class ColdQueue(Job):
         is_write = sent.kind == _WRITES
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
-            self._recovery.failed(COLD, answer.damaged, now, operation)
+            self.recovery.failed(COLD, answer.damaged, now, operation)
             return
-        self._tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
-        self._recovery.succeeded(COLD, is_write, now)
+        self.tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
+        self.recovery.succeeded(COLD, is_write, now)
 
     def _end(self, request_id: int, failure: Failure, now: float) -> None:
         """Finish an operation that failed or was abandoned."""
@@ -359,7 +359,7 @@ class ColdQueue(Job):
             return
         if sent.kind != _SERVICE:
             operation = FailedOperation(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
-            self._recovery.failed(COLD, failure, now, operation)
+            self.recovery.failed(COLD, failure, now, operation)
         sent.finish(failure, now)
 
     def not_sent(self, command: ColdCommand, now: float) -> None:
@@ -379,13 +379,13 @@ class ColdQueue(Job):
 
     def tick(self, now: float) -> None:
         """Take a hung disk out of service, and give up the work that has waited long enough."""
-        tier = self._tier_health.tiers[COLD]
+        tier = self.tier_health.tiers[COLD]
         if tier.is_readable:
             self._judge(now)
         is_out = not tier.is_readable
         if is_out:
             self.disk.forget()
-        if self._tier_health.is_emergency:
+        if self.tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
             for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
                 self._end(request_id, _OUT, now)
@@ -398,7 +398,7 @@ class ColdQueue(Job):
         judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
         unheard_s = now - self.disk.heard_at if self._in_flight else 0.0
         if hung := self.disk.verdict(unheard_s, now - next(judged, now)):
-            self._tier_health.trip(COLD, hung, now)
+            self.tier_health.trip(COLD, hung, now)
             for request_id in list(self._in_flight):
                 self._end(request_id, hung, now)
 

@@ -92,15 +92,15 @@ def _is_write(origin: Origin | None) -> bool:
     return origin is not None and origin.kind in WRITES
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Lookup(Job):
     """Looks up keys for requests, fetching entries from the disk or the replicas as needed."""
 
-    _store: EntryStore
-    _reads: BlockReads
-    _queue: ColdQueue
-    _replicas: Replicas
-    _outbox: Outbox
+    store: EntryStore
+    block_reads: BlockReads
+    cold_queue: ColdQueue
+    replicas: Replicas
+    outbox: Outbox
 
     def __post_init__(self) -> None:
         # The queries that wait for the disk, with the time and the keys for asking the replicas.
@@ -119,7 +119,7 @@ class Lookup(Job):
         Returns:
             The result of ``act``, or None if the query must wait. Its answer is then sent later.
         """
-        store = self._store
+        store = self.store
         fetched = query.fetched
         find = store.find
         most = store.unpacked_bytes + AT_ONCE_BYTES
@@ -134,7 +134,7 @@ class Lookup(Job):
         outcomes: list[Outcome] = results  # type: ignore[assignment]
         for at in unsure:
             outcomes[at] = self._outcome(*query.keys[at], results[at], query, now)
-        self._replicas.forget(query.from_replicas)
+        self.replicas.forget(query.from_replicas)
         return query.act(outcomes, now)
 
     def _fetch(
@@ -154,25 +154,27 @@ class Lookup(Job):
             return True
         doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
         keys = [(key, slot) for key, slot in doubtful.items() if key not in theirs]
-        return bool(keys) and self._replicas.get(keys, query, self._next_wait(query), now)
+        return bool(keys) and self.replicas.get(keys, query, self._next_wait(query), now)
 
     def _read(self, query: Query, below: dict[NeedsFetch, tuple[bytes, int]], now: float) -> None:
         """Read entries from the disk. A request first tries the replicas if the disk is late."""
         origin = query.origin
         if origin and query.rounds and not query.from_replicas:
-            keys = [(key, slot) for key, slot in below.values() if self._replicas.exist(slot)]
-            if keys and self._queue.is_late(now):
+            keys = [(key, slot) for key, slot in below.values() if self.replicas.exist(slot)]
+            if keys and self.cold_queue.is_late(now):
                 self._bypass_disk(query, keys, now)
                 return
             if keys:
-                self._impatient[query] = now + self._queue.deadline_s, keys
+                self._impatient[query] = now + self.cold_queue.deadline_s, keys
         # Unlike a read, a write cannot outwait its deadline, and so must not wait behind reads.
         limits = query.until, query.heads, query.max_bytes, _is_write(origin)
-        self._reads.start(Reading([*below], query.fetched, self._next_wait(query), *limits), now)
+        self.block_reads.start(
+            Reading([*below], query.fetched, self._next_wait(query), *limits), now
+        )
 
     def _bypass_disk(self, query: Query, keys: Keys, now: float) -> None:
         resume = self._next_wait(query)
-        if not self._replicas.get(keys, query, resume, now):
+        if not self.replicas.get(keys, query, resume, now):
             resume(now)
 
     def _next_wait(self, query: Query) -> Callable[[float], None]:
@@ -187,32 +189,32 @@ class Lookup(Job):
 
     def _again(self, query: Query, now: float) -> None:
         origin = query.origin
-        owned = self._store.owned
+        owned = self.store.owned
         # A write passed the gate before its wait:
         # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
         # 2. The new owner accepts another CAS on the same version.
         # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
         if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
-            self._replicas.forget(query.from_replicas)
-            self._outbox.answer(origin, _NOT_OWNED)
+            self.replicas.forget(query.from_replicas)
+            self.outbox.answer(origin, _NOT_OWNED)
             return
         # The gate has checked its deadline, too. The client may have given up since, and written
         # the key again. If it is still waiting, it sends the write with a new deadline.
         if origin and _is_write(origin) and 0 < origin.deadline < now:
-            self._replicas.forget(query.from_replicas)
-            self._outbox.answer(origin, NOT_NOW)
+            self.replicas.forget(query.from_replicas)
+            self.outbox.answer(origin, NOT_NOW)
             return
         # What came from a replica may be the earlier attempt of this very write (`Retries`).
-        if origin and origin.is_in_doubt and self._replicas.is_new([s for _, s in query.keys], now):
-            self._replicas.forget(query.from_replicas)
-            self._outbox.answer(origin, _MAY_BE_APPLIED)
+        if origin and origin.is_in_doubt and self.replicas.is_new([s for _, s in query.keys], now):
+            self.replicas.forget(query.from_replicas)
+            self.outbox.answer(origin, _MAY_BE_APPLIED)
             return
         # Each round starts from the key again, not from what was fetched:
         # 1. A GET finds x = 1 on disk, and waits.
         # 2. A SET of x = 2 is acknowledged.
         # 3. The disk answers. Taken as it is, x = 1 would be promoted, and be read from then on.
         if (answer := self.run(query, now)) and origin:
-            self._outbox.answer(origin, answer)
+            self.outbox.answer(origin, answer)
 
     def _outcome(
         self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
@@ -220,7 +222,7 @@ class Lookup(Job):
         is_unread = type(result) is NeedsFetch or result is LATER
         if is_unread and not isinstance(query.from_replicas.get(key), Found):
             return LATER
-        theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
+        theirs = query.from_replicas.get(key, LATER) if self.replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
             if result is OUT and query.shows_out:
                 return OUT

@@ -81,7 +81,7 @@ _Wanted = list[tuple[int, int]]  # serial and ordinal
 _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Tiering(Job):
     """Places entries in tiers, enforces the tiers' sizes, and slows writers that outrun the disk.
 
@@ -92,18 +92,18 @@ class Tiering(Job):
         was_full: The last result of `make_room`.
     """
 
-    _store: EntryStore
-    _writer: BlockWriter
-    _queue: ColdQueue
-    _recovery: Recovery
-    _replicas: Replication
+    store: EntryStore
+    block_writer: BlockWriter
+    cold_queue: ColdQueue
+    recovery: Recovery
+    sender: Replication
 
     def __post_init__(self) -> None:
-        self._packed = self._store.packed
-        self._tier_health = self._store.tier_health
-        self._queue_bytes = self._store.memory.disk_queue_bytes
+        self._packed = self.store.packed
+        self._tier_health = self.store.tier_health
+        self._queue_bytes = self.store.memory.disk_queue_bytes
         self.held_writers: list[_HeldWriter] = []
-        self.retention = Retention(self._store)
+        self.retention = Retention(self.store)
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
@@ -114,14 +114,14 @@ class Tiering(Job):
         return (
             ("demoted", self.demoted),
             ("promoted", self.promoted),
-            *self._store.left.items(),
+            *self.store.left.items(),
             ("index_bytes", self._index_bytes),
             ("index_excess_bytes", self._index_beyond),
         )
 
     @property
     def _index_bytes(self) -> int:
-        store = self._store
+        store = self.store
         log_bytes = self._packed.index.size_bytes + store.log.table_bytes
         ranked_bytes = store.ledger_index.size_bytes + store.parts.size_bytes
         return log_bytes + ranked_bytes + self.retention.size_bytes
@@ -129,12 +129,12 @@ class Tiering(Job):
     @property
     def room_bytes(self) -> tuple[int, int]:
         """The capacities of the hot and warm tiers, each less its share of the index's memory."""
-        hot = self._store.hot
+        hot = self.store.hot
         warm = self._packed.warm
         return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
 
     def _charge_index(self) -> None:
-        hot = self._store.hot
+        hot = self.store.hot
         left = max(0, self._index_bytes - FREE_INDEX_BYTES)
         self._index_in_warm = min(left, int(self._packed.warm.capacity * INDEX_SHARE))
         left -= self._index_in_warm
@@ -151,7 +151,7 @@ class Tiering(Job):
         self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
-        self.is_disk_silent = self._queue.is_silent(now)
+        self.is_disk_silent = self.cold_queue.is_silent(now)
         self._may_demote = MAX_DEMOTED
         self.rebalance(now)
 
@@ -181,7 +181,7 @@ class Tiering(Job):
 
         After False, the caller must store each entry with `place`.
         """
-        store = self._store
+        store = self.store
         if store.parts.unfinished:
             store.parts.note_entries(batch.keys, batch.flags, batch.values)
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
@@ -195,10 +195,10 @@ class Tiering(Job):
         """
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
-        self._store.forget(record.key, slot)
+        self.store.forget(record.key, slot)
         tier_index = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
-        if self._store.accounts and tier_index in (WARM, COLD):
-            self._store.accounts.charge((record.key,), (record.value,))
+        if self.store.accounts and tier_index in (WARM, COLD):
+            self.store.accounts.charge((record.key,), (record.value,))
         return tier_index
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
@@ -208,16 +208,16 @@ class Tiering(Job):
             The tier, GONE if none took the entry, or REMOTE if the disk is out of service and the
             replicas alone will keep it.
         """
-        store = self._store
+        store = self.store
         size = len(record.value)
         needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
         if needs_disk and size > store.budget.largest:
-            self._store.forget(record.key, slot)
+            self.store.forget(record.key, slot)
             return GONE
         tier_index = self.place(record, slot, expires, now)
         if tier_index != GONE or store.is_disk_writable:
             return tier_index
-        if not self._replicas.can_keep(slot, needs_disk):
+        if not self.sender.can_keep(slot, needs_disk):
             return GONE
         store.drop(slot, now)
         return REMOTE
@@ -230,14 +230,14 @@ class Tiering(Job):
     def _drop(self, record: Record, slot: int, now: float) -> None:
         """Record that no tier took an entry. It is backfilled later, unless it is too large."""
         if COLD in self._tier_health.writable and not self._fits_disk(record):
-            self._store.drop_oversized(slot)
+            self.store.drop_oversized(slot)
         else:
-            self._store.drop(slot, now)
+            self.store.drop(slot, now)
 
     def _fits_disk(self, record: Record) -> bool:
         """Return whether the disk takes the entry. An oversized one must not displace others."""
-        log = self._store.log
-        budget = self._store.budget
+        log = self.store.log
+        budget = self.store.budget
         size = len(record.value)
         return size <= budget.largest or log.has_room(self._packed.leaving.size_bytes + size)
 
@@ -248,7 +248,7 @@ class Tiering(Job):
 
         The result says whether memory is still full (`is_full`), so that writers should wait.
         """
-        store = self._store
+        store = self.store
         leaving = self._packed.leaving
         hot = store.hot
         admission = self.retention.admission
@@ -270,7 +270,7 @@ class Tiering(Job):
             self.was_full = self.is_overfull
             return self.was_full
         if COLD in self._tier_health.writable:
-            self._writer.write(excess, now)
+            self.block_writer.write(excess, now)
             self._drop_overflow(self._queue_bytes, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
@@ -302,11 +302,11 @@ class Tiering(Job):
         count = 0
         while blocks.size_bytes and self._above() > allowed_bytes:
             count += self._packed.drop(blocks, (blocks.first,))
-        self._store.lose(None, reason, count)
+        self.store.lose(None, reason, count)
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
-        store = self._store
+        store = self.store
         if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
             return True
         store.directory.remove(entry.key, slot)
@@ -327,16 +327,16 @@ class Tiering(Job):
         Only the owner sees reads, so only the owner evicts, and tells the replicas. It does not if
         its own disk is short of space, which is no reason to take the entry from healthy replicas.
         """
-        store = self._store
-        is_sick = self._replicas.is_on and store.budget.is_short
+        store = self.store
+        is_sick = self.sender.is_on and store.budget.is_short
         may_leave = store.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
         if not (may_leave and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
-        self._store.directory.remove(entry.key, slot)
-        self._store.left["not_admitted"] += 1
-        if self._replicas.is_on:
-            self._replicas.drop(slot, entry.key)
+        self.store.directory.remove(entry.key, slot)
+        self.store.left["not_admitted"] += 1
+        if self.sender.is_on:
+            self.sender.drop(slot, entry.key)
 
     def move(
         self,
@@ -363,7 +363,7 @@ class Tiering(Job):
         is_for_ledger = record.flags & PERSISTENT
         for tier_index in to:
             if is_for_ledger and tier_index != HOT:
-                if self._store.ledger_index.keep(record, slot, expires, is_in_hot=False):
+                if self.store.ledger_index.keep(record, slot, expires, is_in_hot=False):
                     return COLD
                 is_for_ledger = False
             if tier_index in self._tier_health.writable and self._put(
@@ -383,17 +383,17 @@ class Tiering(Job):
         failure = self._try(tier_index, record, slot, expires)
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         while failure and (
-            self._recovery.failed(tier_index, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
+            self.recovery.failed(tier_index, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
         ):
             if not (failure := self._try(tier_index, record, slot, expires)):
-                self._recovery.succeeded(tier_index, is_write=True, now=now)
+                self.recovery.succeeded(tier_index, is_write=True, now=now)
         return failure is None
 
     def _try(
         self, tier_index: TierIndex, record: Record, slot: int, expires: float
     ) -> Failure | None:
         if tier_index == HOT:
-            return self._store.put_hot(Batch.of(record, slot, expires))
+            return self.store.put_hot(Batch.of(record, slot, expires))
         return self._packed.add(record, slot, expires)
 
     # --- writers that are faster than the disk ----------------------------------------------------
@@ -422,7 +422,7 @@ class Tiering(Job):
 
         Demotions are limited per tick, because one large value may displace thousands of entries.
         """
-        return not self._may_demote and self._store.hot.size_bytes > self.room_bytes[HOT]
+        return not self._may_demote and self.store.hot.size_bytes > self.room_bytes[HOT]
 
     @property
     def pressure(self) -> int:
@@ -430,10 +430,10 @@ class Tiering(Job):
         writable = self._tier_health.writable
         leaving = self._packed.leaving.size_bytes
         flags = 0
-        if self._store.clears.weight >= 2 * MAX_TOMBSTONES:
+        if self.store.clears.weight >= 2 * MAX_TOMBSTONES:
             flags |= Pressure.MARKS
-        waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
-        ledger = self._store.ledger_index
+        waiting = self.store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
+        ledger = self.store.ledger_index
         is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
         if waiting > 0 or is_lagging:
             flags |= Pressure.BUSY
@@ -453,7 +453,7 @@ class Tiering(Job):
     @property
     def _takes_backfills_without_disk(self) -> bool:
         """Whether to fetch missing entries from other nodes although the disk takes no writes."""
-        store = self._store
+        store = self.store
         health = self._tier_health
         # A disk that is out with its entries either returns or gets stand-ins. Meanwhile:
         # 1. A backfill brings x, which replaces the row of x on the disk.
@@ -470,7 +470,7 @@ class Tiering(Job):
         """
         writable = self._tier_health.writable
         warm = self._packed.warm
-        in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
+        in_hot = HOT in writable and 2 * self.store.hot.size_bytes < self.room_bytes[HOT]
         return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
 
     # --- up ---------------------------------------------------------------------------------------
@@ -482,7 +482,7 @@ class Tiering(Job):
 
     def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Protect an entry from eviction in the hot tier while a client recomputes its value."""
-        store = self._store
+        store = self.store
         if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
             return
         if found.tier_index != HOT:
@@ -491,8 +491,8 @@ class Tiering(Job):
             store.hot.policy.pin(position, FOR_WORK)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        store = self._store
-        hot = self._store.hot
+        store = self.store
+        hot = self.store.hot
         writable = self._tier_health.writable
         has_room = COLD in writable or self._has_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room:
@@ -501,7 +501,7 @@ class Tiering(Job):
             return
         batch = Batch.of(found.record(key), slot, found.expires)
         if failure := store.put_hot(batch, is_promotion=True):
-            self._recovery.failed(HOT, failure, now, MEMORY_WRITE)
+            self.recovery.failed(HOT, failure, now, MEMORY_WRITE)
             return
         self.promoted += 1
         self.make_room(now)

@@ -110,7 +110,7 @@ Change = Callable[[list[Found | None], float], Answer | None]
 Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Verbs:
     """Executes the data requests on this node's entries.
 
@@ -122,19 +122,19 @@ class Verbs:
         misses: The number of keys answered without a value.
     """
 
-    _store: EntryStore
-    _tiering: Tiering
-    _lookup: Lookup
-    _walk: Walk
-    _purge: Purge
-    _replication: Replication
-    _outbox: Outbox
-    _reads: ReadCounts
+    store: EntryStore
+    tiering: Tiering
+    lookup: Lookup
+    walk: Walk
+    purge: Purge
+    sender: Replication
+    outbox: Outbox
+    read_counts: ReadCounts
     declines_fill: Callable[[bytes, int], bool]
 
     def __post_init__(self) -> None:
-        self._change_log = self._store.change_log
-        self._answer_bytes = self._store.memory.one_answer_bytes(MAX_READ_BYTES)
+        self._change_log = self.store.change_log
+        self._answer_bytes = self.store.memory.one_answer_bytes(MAX_READ_BYTES)
         self._counting: dict[int, Tombstone] = {}  # the newest tombstones, by version
         self.hits = [0, 0, 0, 0]
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
@@ -155,7 +155,7 @@ class Verbs:
         """
         args = request.fields
         if type(args) is Store:  # it comes first, as a class pattern is slow
-            return self.store(args, slots, request.body, origin, now)
+            return self.store_values(args, slots, request.body, origin, now)
         match args:
             case Delete():
                 return self.delete(args, slots, origin, now)
@@ -196,16 +196,16 @@ class Verbs:
             flags = [0] * count
             values = [b""] * count
         else:
-            sizes, flags, values = self._store.read_hot(args.keys, slots, now)
+            sizes, flags, values = self.store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
             self.hits[HOT] += count - misses
             encodings = bytes(flags).translate(TO_ENCODINGS)
             has_files = ENVELOPE in encodings and any(map(is_manifest, values, flags))
-            is_whole = not has_files and (not misses or self._store.is_all_in_hot)
+            is_whole = not has_files and (not misses or self.store.is_all_in_hot)
             # A miss counts as -1 in the sum.
             if is_whole and sum(sizes) + misses <= self._answer_bytes:
                 self.misses += misses
-                self._reads.note(args.keys, sizes)
+                self.read_counts.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
@@ -223,7 +223,7 @@ class Verbs:
         def answer(found: list[Outcome], now: float) -> Answer:
             if not args.at_once and found.count(LATER) == len(slots) > 0:
                 return NOT_NOW
-            max_promoted = self._tiering.promoted + MAX_PROMOTED
+            max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, (key, slot), outcome in zip(holes, wanted, found, strict=True):
                 if outcome is LATER:
                     gathering.sizes[index] = LEFT_OUT
@@ -236,15 +236,15 @@ class Verbs:
             # The manifests that files are to replace must stay in the answer.
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
             answered = gathering.answer(now, max_bytes)  # which may leave out more
-            if self._store.parts.changes and self._store.is_disk_writable:
+            if self.store.parts.changes and self.store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
-            self._reads.note(args.keys, gathering.sizes)
+            self.read_counts.note(args.keys, gathering.sizes)
             return answered
 
         until = (now + until_of(origin, now)) / 2
         rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes)
-        return self._lookup.run(query, now)
+        return self.lookup.run(query, now)
 
     def _count_evicted_files(self, answered: Gathering, args: Get) -> None:
         """Count a manifest as a miss if its first part, which belongs on this disk, is gone.
@@ -252,7 +252,7 @@ class Verbs:
         Its reader then asks again for the manifest alone, which is not counted.
         """
         for index, manifest in enumerate(map(manifest_in, answered.values, answered.flags)):
-            if manifest is None or manifest.id in self._store.parts.values:
+            if manifest is None or manifest.id in self.store.parts.values:
                 continue
             answered.sizes[index] = MISS if args.inline_bytes else LEFT_OUT
             if args.inline_bytes:
@@ -261,7 +261,7 @@ class Verbs:
     def _note_read(
         self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float
     ) -> None:
-        retention = self._tiering.retention
+        retention = self.tiering.retention
         if not isinstance(outcome, Found):
             self.misses += 1
             retention.note_miss(key)
@@ -270,11 +270,11 @@ class Verbs:
         if outcome.tier_index == COLD:
             self._cold_bytes += len(outcome.value)
         if outcome.tier_index >= COLD:
-            self._reads.recent.note_slow(key)
+            self.read_counts.recent.note_slow(key)
         if outcome.tier_index == HOT:
-            self._store.directory.hit(key, slot)
-        elif retention.note_hit(key, outcome) and self._tiering.promoted < max_promoted:
-            self._tiering.promote(key, slot, outcome, now)
+            self.store.directory.hit(key, slot)
+        elif retention.note_hit(key, outcome) and self.tiering.promoted < max_promoted:
+            self.tiering.promote(key, slot, outcome, now)
 
     def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
         """Store a placeholder under a missed key, to show that a client is computing its value.
@@ -287,13 +287,13 @@ class Verbs:
             an entry under an alternative key (`variant_keys`), which the caller should read.
         """
         for variant in variant_keys(key):
-            if self._store.tier_of(variant, slot, now) != GONE:
+            if self.store.tier_of(variant, slot, now) != GONE:
                 return NOT_STORED
         if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
             return NOT_STORED
-        record = Record(key, self._store.next_version(), ENVELOPE, claim_placeholder(token))
+        record = Record(key, self.store.next_version(), ENVELOPE, claim_placeholder(token))
         tier_index = self._put_one(record, slot, now + CLAIM_S, now)
-        self._tiering.make_room(now)
+        self.tiering.make_room(now)
         return NOT_STORED if tier_index == GONE else record.version
 
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
@@ -318,7 +318,7 @@ class Verbs:
             return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
+        return self.lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
 
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
@@ -331,12 +331,12 @@ class Verbs:
         Large values depend on the entries whose values are asked for. So those entries return to
         hot, or are marked as read, which delays their eviction.
         """
-        store = self._store
+        store = self.store
         keys = list(zip(args.keys, slots, strict=True))
         gathering = Gathering(args.heads, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
-            max_promoted = self._tiering.promoted + MAX_PROMOTED
+            max_promoted = self.tiering.promoted + MAX_PROMOTED
             for at, outcome in enumerate(outcomes):
                 if isinstance(outcome, Found) and args.heads:
                     gathering.fill(at, outcome._replace(value=b""))
@@ -363,25 +363,25 @@ class Verbs:
             shows_out=True,
             doubts_absence=doubts,
         )
-        return self._lookup.run(query, now)
+        return self.lookup.run(query, now)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether an unavailable tier or member may still have this absent key."""
-        if self._store.tier_of(key, slot, now) != GONE:
+        if self.store.tier_of(key, slot, now) != GONE:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
 
     def _keep_inspected(
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
     ) -> None:
-        self._store.mark(found.address)
-        tiering = self._tiering
+        self.store.mark(found.address)
+        tiering = self.tiering
         if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
             tiering.promote(key, slot, found, now)
 
     # --- STORE ------------------------------------------------------------------------------------
 
-    def store(
+    def store_values(
         self, args: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
     ) -> Answer | None:
         """Execute a SET, ADD, REPLACE or CAS, whose values are concatenated in ``body``."""
@@ -400,13 +400,13 @@ class Verbs:
                 for at, entry in enumerate(found):
                     # An entry that is there already serves as the claim.
                     if entry and entry is not _UNREAD and (moves_up or entry.tier_index == HOT):
-                        self._tiering.pin_claimed(args.keys[at], slots[at], entry, now)
+                        self.tiering.pin_claimed(args.keys[at], slots[at], entry, now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
         # A fill is declined if a silent disk has its entry. Retries would end in a timeout, after
         # which the client's cached functions would not even use the results in memory.
-        is_blind = args.is_fill and self._tiering.is_disk_silent
+        is_blind = args.is_fill and self.tiering.is_disk_silent
         return self._change(keys, change, origin, now, heads=not moves_up, is_blind=is_blind)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
@@ -415,9 +415,9 @@ class Verbs:
         That is so if memory is full here or on a replica, or if too many changes are waiting for
         the slots' index to be loaded from the disk.
         """
-        tiering = self._tiering
-        replication = self._replication
-        if self._store.ledger_index.deferred and self._store.refuses_changes(slots):
+        tiering = self.tiering
+        replication = self.sender
+        if self.store.ledger_index.deferred and self.store.refuses_changes(slots):
             return True
         if not (tiering.was_full or replication.is_pressed):
             return False
@@ -427,7 +427,7 @@ class Verbs:
         """Return the entries of a STORE request as a batch, with new versions."""
         count = len(slots)
         ttls = args.ttls
-        versions = self._store.next_versions(count)
+        versions = self.store.next_versions(count)
         values = values_of(body, args.sizes)
         if len(ttls) == 1:  # for all keys
             expiries = [expires_at(ttls[0], now)] * count
@@ -475,7 +475,7 @@ class Verbs:
         The token is the entry that holds the tag's current version. Creating a new one would
         invalidate all values with that tag, also those on healthy disks.
         """
-        is_any_away = self._change_log.is_awaited or self._store.has_entries_out
+        is_any_away = self._change_log.is_awaited or self.store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
 
     def _attach(self, args: Store, at: int, slot: int, now: float) -> None:
@@ -484,7 +484,7 @@ class Verbs:
         This precedes the write of the key itself, so the answer waits until the replicas have both.
         """
         flags = RAW | args.flags[at] & ~ENCODING
-        version = self._store.next_version()
+        version = self.store.next_version()
         record = Record(args.attached_keys[at], version, flags, args.attached_values[at])
         self._put_one(record, slot, expires_at(args.attached_ttls[at], now), now)
 
@@ -495,16 +495,16 @@ class Verbs:
 
         The callback ``answer`` gets their versions, with NOT_STORED for those that no tier took.
         """
-        replication = self._replication
+        replication = self.sender
         tier_indexes = []
         is_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
-            self._tiering.spend(STORED_US * len(batch.keys))
+            self.tiering.spend(STORED_US * len(batch.keys))
         if batch.keys:
             for subset in batch.split(ROOM_EACH):
                 tier_indexes += self._put(subset, idempotency_key, now)
-                is_full = self._tiering.make_room(now)
+                is_full = self.tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in tier_indexes or COLD in tier_indexes:
             return self._answer_after_disks(batch, tier_indexes, answer, origin, now)
         return answer(batch.versions)
@@ -517,13 +517,13 @@ class Verbs:
         count = len(batch.keys)
         if self._change_log.slots:
             self._change_log.note_keys(batch.keys, batch.slots)
-        if self._tiering.put_in_hot(batch):
+        if self.tiering.put_in_hot(batch):
             tier_index = HOT
         elif count > 1:
             return [self._put(single, idempotency_key, now)[0] for single in batch.split(1)]
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            tier_index = self._tiering.place_own(
+            tier_index = self.tiering.place_own(
                 Record(key, version, flags, value), slot, expires, now
             )
             if tier_index == GONE:  # the old value must go from the replicas, too
@@ -532,12 +532,12 @@ class Verbs:
                 return [GONE]
         self._stored += count
         if idempotency_key is not None:
-            self._replication.put_all(batch, idempotency_key)
+            self.sender.put_all(batch, idempotency_key)
         return [tier_index] * count
 
     def _put_one(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store and replicate one entry without an idempotency key, and return its tier."""
-        idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
+        idempotency_key = NO_IDEMPOTENCY_KEY if self.sender.is_on else None
         return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
@@ -552,9 +552,9 @@ class Verbs:
 
         A value that only cold took counts as not stored if the disk fails before writing it.
         """
-        store = self._store
-        tiering = self._tiering
-        replication = self._replication
+        store = self.store
+        tiering = self.tiering
+        replication = self.sender
         versions = [
             NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(tier_indexes)
         ]
@@ -581,7 +581,7 @@ class Verbs:
         if not any(versions) or not is_blocked():
             return result()
         tiering.hold_writer(
-            is_blocked, lambda: self._outbox.answer(origin, result()), origin.deadline, now
+            is_blocked, lambda: self.outbox.answer(origin, result()), origin.deadline, now
         )
         return None
 
@@ -604,14 +604,14 @@ class Verbs:
         def act(outcomes: list[Outcome], now: float) -> Answer | None:
             found = [_UNREAD if isinstance(outcome, Unknown) else outcome for outcome in outcomes]
             unread = [key for key, outcome in zip(keys, found, strict=True) if outcome is _UNREAD]
-            if unread and (not is_blind or GONE in [self._store.tier_of(*k, now) for k in unread]):
+            if unread and (not is_blind or GONE in [self.store.tier_of(*k, now) for k in unread]):
                 return NOT_NOW
             return change(found, now)
 
-        store = self._store
+        store = self.store
         if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
-        return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
+        return self.lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 
     def _remove(
         self,
@@ -625,11 +625,11 @@ class Verbs:
         # 2. A client deletes x. The owner finds nothing, and acknowledges.
         # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
         #    x would be read again.
-        self._store.forget(key, slot)
+        self.store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))
-        if self._replication.is_on:
-            self._replication.drop(slot, key, was_there, idempotency_key)
+        if self.sender.is_on:
+            self.sender.drop(slot, key, was_there, idempotency_key)
 
     # --- DELETE, TOUCH, RETIRE --------------------------------------------------------------------
 
@@ -639,7 +639,7 @@ class Verbs:
         """Delete the keys; with a version, only entries of that version."""
         keys = list(zip(args.keys, slots, strict=True))
         idempotency_key = (
-            idempotency_key_of(origin, now) if self._replication.is_on else NO_IDEMPOTENCY_KEY
+            idempotency_key_of(origin, now) if self.sender.is_on else NO_IDEMPOTENCY_KEY
         )
 
         def change(found: list[Found | None], now: float) -> Answer:
@@ -670,10 +670,10 @@ class Verbs:
         return self._change(keys, change, origin, now)
 
     def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        self._store.retime(key, slot, expires)
+        self.store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
-        if self._replication.is_on:
-            self._replication.touch(slot, key, version, expires)
+        if self.sender.is_on:
+            self.sender.touch(slot, key, version, expires)
 
     def retire(
         self, args: Retire, slots: Sequence[int], origin: Origin, now: float
@@ -693,7 +693,7 @@ class Verbs:
                     expires = min(entry.expires, expires_at(args.ttls[at], now))
                     self._put_one(record, slot, expires, now)
                     retired[at] = True
-            self._tiering.make_room(now)
+            self.tiering.make_room(now)
             return OK, Flags(tuple(retired)), b""
 
         if self.is_disk_behind(slots):
@@ -715,7 +715,7 @@ class Verbs:
         if found is not None:
             if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
                 return OK, Counter(found=True, integer=False, value=0, version=found.version), b""
-            self._store.directory.hit(args.key, slot)
+            self.store.directory.hit(args.key, slot)
             total = int(found.value) + args.delta
             expires = found.expires
             flags |= found.flags
@@ -732,9 +732,9 @@ class Verbs:
             if versions[0]:
                 is_found = is_integer = True  # keywords would slow down every INCR
                 return OK, Counter(is_found, is_integer, total, versions[0]), b""
-            return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
+            return _NO_TIER if self.store.tier_health.is_emergency else _NOT_KEPT
 
-        version = self._store.next_version()
+        version = self.store.next_version()
         record = Record(args.key, version, flags, b"%d" % total)
         return self._write(Batch.of(record, slot, expires), answer, origin, now)
 
@@ -742,7 +742,7 @@ class Verbs:
 
     def _owned(self, prefix: bytes) -> list[int]:
         slots = slots_with(prefix)
-        return list(compress(slots, self._store.owned[slots.start : slots.stop]))
+        return list(compress(slots, self.store.owned[slots.start : slots.stop]))
 
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
         """Answer a SCAN with a page of keys, which may be longer than ``limit``, or empty.
@@ -752,21 +752,21 @@ class Verbs:
         if not 0 <= args.cursor < SLOTS << TAG_BITS:
             return _NO_CURSOR
         slot, tag = divmod(args.cursor, 1 << TAG_BITS)
-        owned = self._store.owned
+        owned = self.store.owned
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or owned != self._store.owned:
-                self._outbox.answer(origin, NOT_NOW)
+            if page is None or owned != self.store.owned:
+                self.outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
             after = end >> KEY_HASH_BITS << TAG_BITS | end % (1 << TAG_BITS)
-            self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
+            self.outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
-        first = slot << KEY_HASH_BITS | self._store.hashes.hash_range_of(args.prefix)[tag]
+        first = slot << KEY_HASH_BITS | self.store.hashes.hash_range_of(args.prefix)[tag]
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )
-        self._walk.keys(listing, listed, now)
+        self.walk.keys(listing, listed, now)
         return None
 
     def delete_prefix(
@@ -779,18 +779,18 @@ class Verbs:
         """
         if args.cursor:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
-        store = self._store
+        store = self.store
         slots = self._owned(prefix_of(args.selector))
         has_room = store.clears.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
-        if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
+        if not has_room or self.sender.pressure(slots) & Pressure.MARKS:
             return _MANY_TOMBSTONES
         version = store.next_version()
-        self._counting[version] = self._purge.clear(args.selector, slots, version, now, application)
+        self._counting[version] = self.purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_TOMBSTONES:
             del self._counting[next(iter(self._counting))]
-        self._replication.clear(args.selector, slots, version)
+        self.sender.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
     def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
@@ -802,15 +802,15 @@ class Verbs:
 
         def answer(now: float) -> None:
             count = tombstone.take_count()
-            self._outbox.answer(
+            self.outbox.answer(
                 origin, (OK, Count(count, LAST if tombstone.is_counted else version), b"")
             )
 
         if tombstone.is_counted:
             answer(now)
         else:
-            self._purge.waiting.append(answer)
-            self._purge.tick(now)
+            self.purge.waiting.append(answer)
+            self.purge.tick(now)
         return None
 
 

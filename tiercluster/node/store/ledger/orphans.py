@@ -52,7 +52,7 @@ class _Orphan(NamedTuple):
     kept_s: float
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Orphans(Job):
     """Finds persistent metadata entries whose values are gone, and makes them expire.
 
@@ -63,18 +63,18 @@ class Orphans(Job):
         view: Identifies this process, whose id picks the slot at which the search begins.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _reads: BlockReads
-    _collector: Collector
-    _peers: PeerRequests
+    view: MapView
+    store: EntryStore
+    block_reads: BlockReads
+    collector: Collector
+    peers: PeerRequests
 
     def __post_init__(self) -> None:
         self._task = Task()
         self._is_reading = False
         # The slot and word at which the next page begins. If each process began at the first slot,
         # the later ones would never have their turn on a node that is restarted often.
-        self._position = xxh32_intdigest(self._view.process_id.encode()) % SLOTS, 0
+        self._position = xxh32_intdigest(self.view.process_id.encode()) % SLOTS, 0
         self._commit = 0
         self._changed_at = -inf
         self._retired = 0
@@ -84,7 +84,7 @@ class Orphans(Job):
         return (("orphans_retired", self._retired),)
 
     def tick(self, now: float) -> None:
-        store = self._store
+        store = self.store
         if not store.ledger_index.index.count or self._is_reading or not self._task.is_idle:
             return
         if self._commit != store.ledger_index.commit:
@@ -108,7 +108,7 @@ class Orphans(Job):
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
-        ledger = self._store.ledger_index
+        ledger = self.store.ledger_index
         page: list[NeedsFetch] = []
         size_bytes = 0
         checks = 0
@@ -133,9 +133,9 @@ class Orphans(Job):
 
         Each item has a slot, and the rows from one leaf of its index.
         """
-        ledger = self._store.ledger_index
-        owned = self._store.owned
-        in_catalog = self._store.hashes.hash_range_of(_CATALOG)
+        ledger = self.store.ledger_index
+        owned = self.store.owned
+        in_catalog = self.store.hashes.hash_range_of(_CATALOG)
         first_slot, first_hash = self._position
         for slot in range(first_slot, SLOTS):
             if owned[slot] and slot in ledger.index.leaves:
@@ -152,7 +152,7 @@ class Orphans(Job):
             self._task.start(self._round(rows), now)
 
         self._is_reading = True
-        self._reads.start(Reading(page, fetched, arrived, now + TIMEOUT_S), now)
+        self.block_reads.start(Reading(page, fetched, arrived, now + TIMEOUT_S), now)
 
     # --- judging ----------------------------------------------------------------------------------
 
@@ -163,7 +163,7 @@ class Orphans(Job):
             return
         # By a request, so that it passes the gate, and is replicated like any other write.
         retire = Retire(*zip(*orphans, strict=True))
-        (reply,) = yield [ask(self._peers, self._view.node, Kind.RETIRE, retire)]
+        (reply,) = yield [ask(self.peers, self.view.node, Kind.RETIRE, retire)]
         if reply is not None and isinstance(reply.fields, Flags):
             self._last_retired = sum(reply.fields.found)
             self._retired += self._last_retired
@@ -177,7 +177,7 @@ class Orphans(Job):
         for row in rows:
             if manifest := manifest_in(row.value, row.flags):
                 asked[manifest.part(row.key, 0)] = row
-        gone = yield from self._collector.gone(list(asked))
+        gone = yield from self.collector.gone(list(asked))
         return [_Orphan(part.key, asked[part].version, MANIFEST_KEPT_S) for part in gone]
 
     def _records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
@@ -190,7 +190,7 @@ class Orphans(Job):
             for row in rows
             if (record := _record_in(row))
         ]
-        results = yield from self._collector.inspect([key for key, _, _ in asked], heads=True)
+        results = yield from self.collector.inspect([key for key, _, _ in asked], heads=True)
         gone = {key for key, entry in results.items() if not (entry and entry[0] & PERSISTENT)}
         return [_Orphan(row.key, row.version, kept_s) for key, row, kept_s in asked if key in gone]
 

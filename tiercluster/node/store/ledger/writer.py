@@ -149,7 +149,7 @@ class _Held:
     until: float
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class LedgerWriter(Job):
     """Commits changes to the ledger in batches.
 
@@ -166,14 +166,14 @@ class LedgerWriter(Job):
         commits: Counts the successful commits.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
-    _lookup: Lookup
-    _wall: WallClock
-    _outbox: Outbox
-    _background: BackgroundBudget
+    view: MapView
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
+    lookup: Lookup
+    wall: WallClock
+    outbox: Outbox
+    background: BackgroundBudget
     header: Callable[[float], NewHeader | None]
     is_starting: Callable[[], bool]
     on_evicted: Callable[[Keys], None]
@@ -181,14 +181,14 @@ class LedgerWriter(Job):
     before_commit: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self._table = self._store.ledger_index
-        self._budget = self._store.budget
-        self._homing = self._background.throttle()
-        self._sweeping = self._background.throttle()
+        self._table = self.store.ledger_index
+        self._budget = self.store.budget
+        self._homing = self.background.throttle()
+        self._sweeping = self.background.throttle()
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.number_commits_from(xxh32_intdigest(self._view.process_id.encode()) << 30 | 1)
+        self._table.number_commits_from(xxh32_intdigest(self.view.process_id.encode()) << 30 | 1)
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
@@ -231,7 +231,7 @@ class LedgerWriter(Job):
         self._found_commits = 0, 0
         self._claim = claim
         self._lifetime = self._table.lifetime
-        self._store.parts.resume_records()
+        self.store.parts.resume_records()
 
     def stop(self) -> None:
         """Send no further command, because the store is being closed."""
@@ -275,11 +275,11 @@ class LedgerWriter(Job):
 
     @property
     def _is_void(self) -> bool:
-        return self._claim is None or self._view.map.releases_ledger(self._view.node, self._claim)
+        return self._claim is None or self.view.map.releases_ledger(self.view.node, self._claim)
 
     @property
     def _is_failing(self) -> bool:
-        is_out = not self._store.is_disk_writable
+        is_out = not self.store.is_disk_writable
         return is_out or self._is_bypassed or self._failures > 0 or self._table.former is not None
 
     def _should_bypass(self, now: float) -> bool:
@@ -288,9 +288,9 @@ class LedgerWriter(Job):
         New persistent entries then stay in memory, where a crash would lose them. So if no other
         disk would have them, an overdue commit is awaited while the disk is busy.
         """
-        disk = self._queue.disk
+        disk = self.cold_queue.disk
         is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
-        return is_overdue or self._queue.is_silent(now)
+        return is_overdue or self.cold_queue.is_silent(now)
 
     @property
     def version_to_void(self) -> int:
@@ -318,8 +318,8 @@ class LedgerWriter(Job):
         # 1. The disk hangs, and the node proposes TierFailed and VoidLedger. Neither is committed.
         # 2. The change times out, and the operator kills the node.
         # 3. The disk returns, and both commands take effect. All its values are lost for nothing.
-        record = self._store.tier_health.tiers[COLD].record
-        if record is None or not self._queue.disk.has_last_copies:
+        record = self.store.tier_health.tiers[COLD].record
+        if record is None or not self.cold_queue.disk.has_last_copies:
             return False
         return record.is_readable and not (record.suspect or record.is_read_only)
 
@@ -341,10 +341,10 @@ class LedgerWriter(Job):
         It would void a valid ledger. In a void one, it would trade the row for a copy in memory.
         The reader of a file misses before any commit has failed.
         """
-        is_failing = self._is_failing or self._store.parts.is_unreadable(key)
+        is_failing = self._is_failing or self.store.parts.is_unreadable(key)
         if not (is_failing and self._table.may_have(key, slot)):
             return False
-        return self._view.map.relies_on_disk(self._view.node)
+        return self.view.map.relies_on_disk(self.view.node)
 
     @property
     def has_stale_rows(self) -> bool:
@@ -356,20 +356,20 @@ class LedgerWriter(Job):
     def is_flushed(self) -> bool:
         """Whether the disk has all changes, and no command is under way."""
         table = self._table
-        is_due = table.pending or table.displaced or table.cleared or self._store.parts.unrecorded
+        is_due = table.pending or table.displaced or table.cleared or self.store.parts.unrecorded
         return not (is_due or self._is_sending or self.has_stale_rows)
 
     @property
     def is_busy(self) -> bool:
         if not self._table.is_used:
             return False
-        is_out = not self._store.is_disk_writable
+        is_out = not self.store.is_disk_writable
         return bool(self._held) or not (is_out or self.is_flushed)
 
     @property
     def rests_until(self) -> float:
         """The time until which the writer only collects small changes for its next commit."""
-        is_needed = self.is_urgent or self._store.is_sealed or self._budget.wanted_bytes
+        is_needed = self.is_urgent or self.store.is_sealed or self._budget.wanted_bytes
         if is_needed or self._table.pending_bytes > MAX_RESTING_BYTES:
             return -inf
         return self._sent_at + BATCH_S
@@ -438,7 +438,7 @@ class LedgerWriter(Job):
             may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
             is_due = held.commit <= self._table.durable and (held.is_needed or not is_lagging)
             if is_due or not may_wait:
-                self._outbox.answer(held.origin, held.answer)
+                self.outbox.answer(held.origin, held.answer)
             elif now > held.until and not (held.is_needed and now <= held.origin.waits_until):
                 self._give_up(held)
             else:
@@ -448,16 +448,16 @@ class LedgerWriter(Job):
     def _give_up(self, held: _Held) -> None:
         held.origin.withheld = held.answer[1] if held.is_needed else None
         status = Status.UNKNOWN_OUTCOME if held.origin.client else Status.RETRY
-        self._outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
+        self.outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
 
     # --- commands ---------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
         """Release the answers that need not wait any longer, and send the next command."""
         table = self._table
-        health = self._store.tier_health
+        health = self.store.tier_health
         self._is_bypassed = self._should_bypass(now)
-        if self._view.map.has_ledgers:
+        if self.view.map.has_ledgers:
             table.begin_use()
         if table.is_used:
             self._enforce_limits()
@@ -482,7 +482,7 @@ class LedgerWriter(Job):
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
         if may_commit and not (may_load and self._loads_first) and self._is_commit_due(now):
             self._commit(now)
-        elif may_load and (table.deferred or table.wanted or not self._store.is_sealed):
+        elif may_load and (table.deferred or table.wanted or not self.store.is_sealed):
             self._load(now)
 
     @property
@@ -492,16 +492,16 @@ class LedgerWriter(Job):
         Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
         at once, all writes of its owners would wait for the index.
         """
-        is_needed = self._rules.is_trusted or self._held or self._store.is_sealed
+        is_needed = self._rules.is_trusted or self._held or self.store.is_sealed
         return bool(self._table.wanted) or not is_needed
 
     def _enforce_limits(self) -> None:
         table = self._table
         if table.defers_too_many:
-            self._store.give_up_unloaded(list(table.deferred))
+            self.store.give_up_unloaded(list(table.deferred))
         if table.last_row > LAST_ROW:
-            self._store.lose(None, "tier_lost", table.count)
-            self._store.abandon_ledger()
+            self.store.lose(None, "tier_lost", table.count)
+            self.store.abandon_ledger()
             table.renumber_rows()
         is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
         if is_behind and not self._rules.is_trusted:
@@ -514,14 +514,14 @@ class LedgerWriter(Job):
         most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
         has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
         is_behind = has_many or table.pending_bytes > most_bytes
-        is_new_map = self._map_version != self._view.version and self._store.holds_slots
+        is_new_map = self._map_version != self.view.version and self.store.holds_slots
         if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
         if self.is_shrinking or self._is_awaited_elsewhere or table.yielding:
             return True
-        if now < self._sent_at + BATCH_S and not self._store.is_sealed:
+        if now < self._sent_at + BATCH_S and not self.store.is_sealed:
             return False
-        if table.read and self._store.is_sealed:  # a process that only reads has no other commit
+        if table.read and self.store.is_sealed:  # a process that only reads has no other commit
             return True
         if table.resumed_in > table.durable:  # or a crash would hide the restored rows again
             return True
@@ -530,17 +530,17 @@ class LedgerWriter(Job):
         if (
             has_changes
             or self._is_provisional
-            or self._store.parts.unrecorded
+            or self.store.parts.unrecorded
             or self.has_stale_rows
         ):
             return True
         return (
             self._exists
-            and not self._store.is_sealed
+            and not self.store.is_sealed
             and (
                 result.earliest + table.index.shift_s < now - GRACE_S - SWEEP_S
                 or (self._has_rows_to_sweep and self._sweeping.allows(now))
-                or abs(self._wall.offset_s - self._offset_s) > CLOCK_STEP_S
+                or abs(self.wall.offset_s - self._offset_s) > CLOCK_STEP_S
             )
         )
 
@@ -569,7 +569,7 @@ class LedgerWriter(Job):
             or self._budget.ledger_bytes <= self._max_bytes(is_growing=False)
         ):
             return False
-        return lowest <= self._store.parts.lowest(now)
+        return lowest <= self.store.parts.lowest(now)
 
     @property
     def _max_put_bytes(self) -> int:
@@ -584,7 +584,7 @@ class LedgerWriter(Job):
 
     def _commit(self, now: float) -> None:
         table = self._table
-        parts = self._store.parts
+        parts = self.store.parts
         if not self._exists:
             parts.begin_records()
         ranking = self._budget.ranking
@@ -594,13 +594,13 @@ class LedgerWriter(Job):
             number=table.commit,
             is_new=not self._exists,
             header=self._next_header(now),
-            process=self._view.process_id,
+            process=self.view.process_id,
             gaps=[*table.gaps],
             puts=puts,
             expiries={id: expires for id, (_, expires) in table.expiries.items()},
             parts=parts.records(table.commit),
             read=dict(islice(table.read.items(), table.max_rows)),
-            spared=[*self._store.unchecked],
+            spared=[*self.store.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(is_growing=bool(puts)),
             evicts_below=parts.lowest(now),
@@ -616,7 +616,7 @@ class LedgerWriter(Job):
         is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
         table.sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
         self._sent_at = now
-        self._offset_s = self._wall.offset_s
+        self._offset_s = self.wall.offset_s
         rows = len(puts) + len(commit.expiries) + len(commit.read)
         data, values = commit.encode()
         more_s = rows * ROW_S + sum(map(len, (data, *values))) / SLOWEST_BYTES_PER_S
@@ -631,24 +631,24 @@ class LedgerWriter(Job):
         """
         size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
         is_roomy = size_bytes < ROOMY_SHARE * self._max_bytes(is_growing=True)
-        if self.is_shrinking or not (is_roomy and self._background.has_clients(now)):
+        if self.is_shrinking or not (is_roomy and self.background.has_clients(now)):
             return None
         if not self._sweeping.allows(now):
             return 0
-        swept_bytes = round(SWEPT_BYTES * self._background.share(now) / MIN_SHARE)
+        swept_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
             self._sweeping.spend(work_of(swept_bytes), now)
         return swept_bytes
 
     @property
     def _has_rows_to_sweep(self) -> bool:
-        return not self._store.unchecked.issuperset(self._result.gaps)
+        return not self.store.unchecked.issuperset(self._result.gaps)
 
     def _next_header(self, now: float) -> bytes:
         if not self._rules.writes_header:
             self._map_version = 0
             return b""
-        self._map_version = self._view.version
+        self._map_version = self.view.version
         header = self.header(now)
         if header is None:
             return b""
@@ -673,10 +673,10 @@ class LedgerWriter(Job):
         The number ``commit`` is 0 for a load. It is overdue ``more_s`` later than usual.
         """
         table = self._table
-        operation = self._recovery.operation(COLD, is_write=commit > 0, had_room=True)
+        operation = self.recovery.operation(COLD, is_write=commit > 0, had_room=True)
         lifetime = table.lifetime
         self._is_sending = True
-        self._overdue_at = now + (self._queue.deadline_s + SYNC_S) + more_s
+        self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_S) + more_s
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_sending = False
@@ -693,27 +693,27 @@ class LedgerWriter(Job):
                         table.loaded(SlotRows(*rows))
             self.tick(now)
 
-        self._queue.submit(command, finish, now, inf)
+        self.cold_queue.submit(command, finish, now, inf)
 
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
         self._failures += 1
         self._pause_until = now + PAUSE_S
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
-        is_in_use = self._store.is_disk_readable
+        is_in_use = self.store.is_disk_readable
         if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:
-            self._store.tier_health.trip(COLD, failure, now)
+            self.store.tier_health.trip(COLD, failure, now)
         else:
-            self._recovery.failed(COLD, failure, now, operation)
+            self.recovery.failed(COLD, failure, now, operation)
 
     def _committed(self, number: int, result: Committed, now: float) -> None:
-        store = self._store
+        store = self.store
         table = self._table
         self._lifetime = table.lifetime
         self.commits += 1
         self._failures = 0
         self._result = result._replace(evicted=(), swept=())
         self._budget.note_ledger(result.size_bytes)
-        self._recovery.succeeded(COLD, is_write=True, now=now)
+        self.recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)
         self.on_settled()
@@ -745,8 +745,8 @@ class LedgerWriter(Job):
         Returns:
             A list with the key and its slot if a live entry is gone, or else an empty list.
         """
-        store = self._store
-        policy = self._store.hot.policy
+        store = self.store
+        policy = self.store.hot.policy
         slot = id >> ROW_BITS
         worth = self._table.worths.get(id)
         expires, copied = self._table.removed(id, key_hash)
@@ -772,14 +772,14 @@ class LedgerWriter(Job):
         """Read a batch of persistent entries that the ledger still lacks, so as to add them."""
         table = self._table
         # Entries that a burst of writes has displaced are the clients' own work.
-        is_paced = self._has_backlog and not self._store.is_sealed
+        is_paced = self._has_backlog and not self.store.is_sealed
         if table.pending_bytes > MAX_LAG_BYTES or (is_paced and not self._homing.allows(now)):
             return
         step = self._homing.step(now) if is_paced else step_of(is_small=False)
         keys = [(key, slot_of(key)) for key in islice(table.displaced, step.entries)]
         act = partial(self._bring_home, keys)
         self._is_fetching = True
-        self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
+        self.lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
 
     def _prune_displaced(self, now: float) -> None:
         """Drop some keys from the queue of entries to persist, if their entries no longer exist.
@@ -791,12 +791,12 @@ class LedgerWriter(Job):
         self._fetch_at = now + PAUSE_S
         for key in [*islice(displaced, PORTION)]:
             hits = displaced.pop(key)
-            if self._store.tier_of(key, slot_of(key), now) != GONE:
+            if self.store.tier_of(key, slot_of(key), now) != GONE:
                 displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         """Queue the persistent entries read by `_fetch_displaced` for the next disk commit."""
-        store = self._store
+        store = self.store
         table = self._table
         self._is_fetching = False
         for (key, slot), outcome in zip(keys, outcomes, strict=True):

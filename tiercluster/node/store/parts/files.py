@@ -56,7 +56,7 @@ class Moving(NamedTuple):
     part: Part
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class PartFiles:
     """Keeps the files of parts consistent with their in-memory table.
 
@@ -69,16 +69,16 @@ class PartFiles:
         needs_check: Files may be missing, so the scrub should look for all of them.
     """
 
-    _view: MapView
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
+    view: MapView
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
     is_starting: Callable[[], bool]
     on_damage: Callable[[list[bytes]], None]
 
     def __post_init__(self) -> None:
-        self._table = self._store.parts
-        self._tier = self._store.tier_health.tiers[COLD]
+        self._table = self.store.parts
+        self._tier = self.store.tier_health.tiers[COLD]
         self._placement: PartPlacement | None = None
         self._list_at = 0.0
         self._is_syncing = False
@@ -92,18 +92,18 @@ class PartFiles:
 
     @property
     def placement(self) -> PartPlacement:
-        if self._placement is None or self._placement.map is not self._view.map:
-            self._placement = PartPlacement(self._view.map)
+        if self._placement is None or self._placement.map is not self.view.map:
+            self._placement = PartPlacement(self.view.map)
         return self._placement
 
     @property
     def is_readable(self) -> bool:
-        return self._tier.is_readable and not self._store.is_sealed
+        return self._tier.is_readable and not self.store.is_sealed
 
     @property
     def takes_parts(self) -> bool:
-        me = self._view.me
-        is_member = me is not None and bool(self._view.incarnation) and takes_parts(me)
+        me = self.view.me
+        is_member = me is not None and bool(self.view.incarnation) and takes_parts(me)
         return is_member and self._tier.is_usable and self.is_readable and not self.is_starting()
 
     @property
@@ -131,7 +131,7 @@ class PartFiles:
             patience_s: How long the requester would wait.
             now: The monotonic time.
         """
-        silent_s = self._queue.silent_s(now)
+        silent_s = self.cold_queue.silent_s(now)
         if silent_s < SILENT_S or not self.is_readable:
             return None
         if silent_s < max(cost_s, patience_s, HUNG_S):
@@ -140,12 +140,12 @@ class PartFiles:
         return PartState.OUT
 
     def is_loaded(self, now: float) -> bool:
-        return self._queue.disk.is_loaded(now)
+        return self.cold_queue.disk.is_loaded(now)
 
     def has_long_queue(self, now: float) -> bool:
         """Return whether the transfers under way will keep the disk busy for LONG_QUEUE_S."""
         queued_bytes = sum([transfer.part.size_bytes for transfer in self.moving.values()])
-        return self._queue.disk.queue_s(queued_bytes, now) > LONG_QUEUE_S
+        return self.cold_queue.disk.queue_s(queued_bytes, now) > LONG_QUEUE_S
 
     # --- one part ---------------------------------------------------------------------------------
 
@@ -176,7 +176,7 @@ class PartFiles:
         ]
         if revoked or self._has_channels:
             cut = partial(ColdCutChannels, transfers=tuple(revoked))
-            self._queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
+            self.cold_queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
 
     def _submit(
         self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
@@ -184,7 +184,7 @@ class PartFiles:
         is_write = order.is_write
         if order.creates:
             self.unlink(now)
-        operation = self._recovery.operation(COLD, is_write=is_write, had_room=order.creates)
+        operation = self.recovery.operation(COLD, is_write=is_write, had_room=order.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[request_id]
@@ -201,7 +201,7 @@ class PartFiles:
             held.begin_write()
         self._has_channels |= bool(order.ticket)
         patience_s = TRANSFER_S if order.ticket else SILENT_S
-        request_id = self._queue.transfer(order, finish, now, patience_s)
+        request_id = self.cold_queue.transfer(order, finish, now, patience_s)
         self.moving[request_id] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(
@@ -215,8 +215,8 @@ class PartFiles:
         is_write = operation.is_write
         if outcome.is_complete:
             self._table.note_reads(are_failing=False)
-            self._recovery.succeeded(COLD, is_write, now)
-            self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
+            self.recovery.succeeded(COLD, is_write, now)
+            self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
             way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
             self._table.counts[way] += order.end - order.start
             if is_write:
@@ -237,14 +237,14 @@ class PartFiles:
         elif failure.counts:
             self._table.note_reads(are_failing=True)
         if failure is not GIVEN_UP:
-            self._recovery.failed(COLD, failure, now, operation)
+            self.recovery.failed(COLD, failure, now, operation)
 
     def give_up(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
         parts = [held for held in damaged if held in self._table]
         for held in parts:
             band = self._table.values[held.part.id].band
-            self._store.missing.note_parts([held.part], band, Loss.DAMAGED)
+            self.store.missing.note_parts([held.part], band, Loss.DAMAGED)
             self._table.remove(held)
         if parts:
             self._table.counts["parts_lost"] += len(parts)
@@ -290,7 +290,7 @@ class PartFiles:
 
         if names := " ".join(table.take_unlinked()):
             self.unlinking += 1
-            self._queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
+            self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
 
     def _sync(self, now: float) -> None:
         """Sync the next few files. If that fails, their checksums will reveal any damage."""
@@ -299,19 +299,19 @@ class PartFiles:
             return
         some = [*islice(table.unsynced, SYNCED_PARTS)]
         self._is_syncing = True
-        operation = self._recovery.operation(COLD, is_write=True)
+        operation = self.recovery.operation(COLD, is_write=True)
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_syncing = False
             if isinstance(outcome, Failure):
-                self._recovery.failed(COLD, outcome, now, operation)
+                self.recovery.failed(COLD, outcome, now, operation)
                 return
             for held in some:
                 table.note_synced(held)
             self._sync(now)
 
         names = " ".join([held.part.name for held in some])
-        self._queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
+        self.cold_queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
         """List the directory to delete unknown files, and request a check for missing ones."""
@@ -324,7 +324,7 @@ class PartFiles:
                 self._table.doubt_files()
 
         self.needs_check = True
-        self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)
+        self.cold_queue.submit(ColdListParts, finish, now, DIRECTORY_S)
 
     def _remove_strays(self) -> None:
         """Go through the next batch of listed file names, and queue unknown files for deletion."""
