@@ -12,6 +12,9 @@ An operator's restore shows in the map as RECOVERING without evidence; this node
 always carry evidence. A *suspect* tier, whose DOWN the guard refused, does not stay LATCHED,
 because an operator cannot restore a tier that is UP.
 
+The *hold-down* is the wait before a failed tier is probed. A *relapse* is a new failure of a tier
+that had seemed to recover.
+
 The hold-down shrinks only while reads succeed in the tier, never by time alone. A drained tier is
 not probed. A tier that is still draining is probed, as it may have the only copies.
 """

@@ -27,9 +27,9 @@ class Completeness:
         postponed: By slot, the monotonic time before which a backfill would not complete it.
         backfillable: The slots in which a backfill is useful even so, because they lack more than
             the entries that no tier took. Each has the number of that loss.
-        thinned: The slots that lack an entry for which the disk is too small, with the number of
-            that loss. They count as complete, so that no backfill or handover waits for the entry.
-            But another holder may have it, so a miss there still asks the replicas.
+        partly_stored: The slots that lack an entry for which the disk is too small, with the number
+            of that loss. They count as complete, so that no backfill or handover waits for the
+            entry. But another holder may have it, so a miss there still asks the replicas.
         passed_over: The slots in which *other* holders may lack entries without knowing it, because
             they were backfilled while this node's tier with those entries was out.
         filled_first: The slots in which a node with a larger disk keeps what this node evicts.
@@ -193,7 +193,7 @@ class Completeness:
         return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)
 
     def forget_partly_stored(self) -> None:
-        """Stop asking the replicas about thinned slots, because the cluster has no replicas."""
+        """Stop asking for the entries of partly stored slots, as the cluster has no replicas."""
         self.partly_stored.clear()
 
     # --- what is known of lost rows ---------------------------------------------------------------
