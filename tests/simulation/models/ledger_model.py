@@ -88,7 +88,7 @@ class Ledger(LedgerTables):
             has_expired = expires + shift_s <= now + SLACK_S
             is_cleared = any(
                 selects(selector, key) and slots[slot] and put.version <= version
-                for selector, slots, version in head.marks
+                for selector, slots, version in head.tombstones
             )
             is_hidden = is_unchecked or slot in head.suspended
             if not (is_hidden or has_expired or is_cleared):
