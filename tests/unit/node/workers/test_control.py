@@ -26,7 +26,14 @@ from tiercluster.node.control.loop import STALLED_S
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.control import ControlWorker
-from tiercluster.tiermap import MapState, NodeState, apply, decode_command
+from tiercluster.tiermap import (
+    MapState,
+    NodeState,
+    UseLedgers,
+    apply,
+    decode_command,
+    encode_command,
+)
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
 
 
@@ -61,7 +68,7 @@ class Bench:
         self.state = MapState()
         self.orders: list[ShardOrder] = []
         self.ready, self.ended = threading.Event(), threading.Event()
-        self.is_full = False
+        self.refuses_next_map = False  # as if the shard's inbox were full
         self.raft = _AtOnce(self)
         self.worker = ControlWorker(
             NodeSettings(),
@@ -79,8 +86,8 @@ class Bench:
         assert self.worker.inbox.tell(event)  # type: ignore[arg-type]
 
     def _order(self, order: ShardOrder) -> bool:
-        if self.is_full:
-            self.is_full = False
+        if self.refuses_next_map and isinstance(order, UseMap):
+            self.refuses_next_map = False
             return False
         self.orders.append(order)
         if isinstance(order, StopServing):
@@ -130,10 +137,14 @@ def test_a_routine_ping_does_not_wake_the_control_worker() -> None:
 
 
 def test_an_order_that_did_not_fit_is_sent_again(bench: Bench) -> None:
-    bench.is_full = True
     bench.start()
     assert bench.ready.wait(5)
-    assert sum(isinstance(o, UseMap) for o in bench.orders) >= 1
+
+    # Nothing else changes the map from now on, so only a second attempt can bring it to the shard.
+    bench.refuses_next_map = True
+    bench.propose(encode_command(UseLedgers(id="change", by="n1")))
+    wait_until(lambda: UseMap(bench.state) in bench.orders, "the shard has the new map")
+    assert not bench.refuses_next_map
 
 
 @pytest.mark.slow
