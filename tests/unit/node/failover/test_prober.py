@@ -101,6 +101,19 @@ def test_a_sick_tier_is_probed_at_the_pace_of_the_hold_down_and_stays_out() -> N
     assert world.record.health is Health.DOWN
 
 
+def test_a_failed_request_during_the_probes_makes_the_tier_start_over() -> None:
+    world = World()
+    world.fail()
+    while world.phase is not Phase.PROBING:
+        world.run(TICK)
+
+    tripped_at = world.now
+    world.prober.tripped(Tier.COLD, tripped_at)
+    world.run(10)
+    (recovered_at,) = world.recovered
+    assert recovered_at >= tripped_at + RULES.hold_down_s + RULES.stable_s
+
+
 def test_a_tier_that_only_this_node_avoids_is_probed_too() -> None:
     world = World()
     world.is_tripped = True

@@ -85,6 +85,13 @@ def test_the_lease_of_a_process_that_is_out_is_waited_out_unless_it_surely_serve
     assert grantor.confirms(13.1)
 
 
+def test_the_lease_of_a_member_that_has_vanished_from_the_map_is_waited_out() -> None:
+    grantor = granting()
+    grantor.use(10.0, N1, N2, N3)
+    assert not grantor.confirms(12.9)
+    assert grantor.confirms(13.1)
+
+
 def test_a_member_that_is_out_and_has_that_map_is_not_waited_for() -> None:
     grantor = granting()
     grantor.use(10.0, N1, N2, N3, DOWN, heard="n2 n3 n4")

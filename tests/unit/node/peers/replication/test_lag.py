@@ -80,6 +80,19 @@ def test_answers_wait_for_the_commit_of_a_replicas_ledger() -> None:
     assert world.released() == [(1, True)]
 
 
+def test_only_the_keys_that_a_prefix_delete_selects_wait_for_a_replicas_ledger() -> None:
+    world = World()
+    selected = world.key_to("n2")
+    other = world.key_to("n2", number=1)
+    assert not other.startswith(selected)
+    world.streams.clear(selected, [slot_of(selected), slot_of(other)], 1)
+    for message in world.flush():
+        confirm_lagging(world, message, has_row=b"")
+
+    assert world.must_wait(selected)
+    assert not world.must_wait(other)
+
+
 def test_a_new_key_does_not_wait_with_a_changed_one_in_its_message() -> None:
     world = World()
     changed = write(world)

@@ -21,6 +21,8 @@ from tiercluster.cluster.protocol.messages import (
     Mode,
     Page,
     Peek,
+    ReplicaGet,
+    ReplicaKeys,
     Scan,
     Status,
     Touch,
@@ -30,6 +32,8 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import TIERS, NodeState, Tier
+
+from . import persistent_values
 
 
 def without_backfill(cluster: Cluster) -> Cluster:
@@ -321,3 +325,36 @@ def test_a_key_that_is_lost_and_backfilled_while_its_page_is_read_is_listed() ->
     page = cluster.answers[rid][1]
     assert isinstance(page, Page)
     assert set(page.keys) == {damaged, in_hot}
+
+
+def question_about(name: bytes, kind: str) -> Fields:
+    """Return a question that the owner of this key may ask a replica."""
+    if kind == "value":
+        return ReplicaGet((name,))
+    return ReplicaKeys(b"", (slot_of(name),), 0, 0)
+
+
+@pytest.mark.parametrize("kind", ["value", "keys"])
+def test_a_node_refuses_questions_about_a_slot_that_it_does_not_replicate(kind: str) -> None:
+    """An empty answer would tell the owner that the key does not exist."""
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, b"value")
+    assert cluster.ask("n2", question_about(name, kind))[0] is Status.OK
+    assert cluster.ask("n3", question_about(name, kind))[0] is Status.REFUSED
+
+
+def test_a_replica_withholds_a_value_if_the_holders_change_while_it_reads_its_disk() -> None:
+    cluster = Cluster()
+    (name,) = persistent_values.write(cluster, cluster.keys_of("n1", "n2"))
+    cluster.tick(0.3)
+    replica = cluster["n2"]
+    replica.shard.store.directory.remove(name, slot_of(name))  # only the disk has it now
+    replica.holds_cold = True
+    request_id = cluster.send("n2", ReplicaGet((name,)))
+    assert request_id not in cluster.answers
+
+    cluster.change("n3", state=NodeState.DOWN)
+    replica.holds_cold = False
+    cluster.run()
+    assert cluster.answers[request_id][0] is Status.REFUSED
