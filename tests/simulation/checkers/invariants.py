@@ -28,10 +28,10 @@ from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.common.tier_index import REMOTE
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.store.entries.entry_store import NOBODYS
-from tiercluster.node.store.tiers.entry import REMOTE
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
@@ -103,6 +103,12 @@ class Checkers:
         self._out_since: dict[TierRef, float] = {}
         self._newest = TierMap()
         self.steps = 0
+
+    def watch(self, key: bytes) -> None:
+        """Also check the owners and the copies of a key that is not in the world's plan."""
+        self._slots = sorted({*self._slots, slot_of(key)})
+        self._masks.clear()
+        self.copies.watch(key)
 
     # --- commits --------------------------------------------------------------------------------
 
@@ -302,6 +308,11 @@ class Checkers:
                 slots = [slot for bit, slot in enumerate(self._slots) if both >> bit & 1]
                 text = f"{node.name} and {other.name} both serve slots {slots}"
                 raise Violation("one owner at a time", text)
+
+    def servers_of(self, key: bytes) -> list[str]:
+        """Return the nodes that would answer a request for a watched key at this moment."""
+        bit = 1 << self._slots.index(slot_of(key))
+        return [node.name for node in self.nodes if self._served(node) & bit]
 
     def _served(self, node: SimNode) -> int:
         """Return a bit mask of the slots whose requests would pass the gate now."""

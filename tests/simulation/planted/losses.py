@@ -8,6 +8,7 @@ from tests.simulation.checkers.misses import ABSENT, COMPLETE, LOST
 from tests.simulation.checkers.slots import LEGAL_STATE
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.peers.replication import replica_reads
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -15,7 +16,6 @@ from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.walk import Walk
-from tiercluster.node.store.tiers.entry import COLD
 
 from .planting import COPIES, EXPIRED, Bug, all_of, only, set_to, wrapped
 
@@ -67,8 +67,8 @@ def _drops_in_silence(self: Tiering, allowed_bytes: int, reason: str) -> None:
 
 def _only_in_memory(original: Any) -> Any:
     def place_copy(self: Tiering, record: Any, slot: int, *rest: Any) -> None:
-        if len(record.value) > self._store.hot.largest:
-            self._store.forget(record.key, slot)
+        if len(record.value) > self.store.hot.largest:
+            self.store.forget(record.key, slot)
         else:
             original(self, record, slot, *rest)
 
@@ -77,7 +77,7 @@ def _only_in_memory(original: Any) -> Any:
 
 def _unknown_is_absent(original: Any) -> Any:
     def touch(self: Verbs, asked: Any, slots: Any, *rest: Any) -> Any:
-        if self._store.completeness.incomplete.isdisjoint(slots):
+        if self.store.completeness.incomplete.isdisjoint(slots):
             return original(self, asked, slots, *rest)
         return OK, Flags((False,) * len(slots)), b""
 

@@ -7,6 +7,7 @@ from collections import deque
 from dataclasses import replace
 from unittest.mock import patch
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tiercluster.cluster.protocol.messages import (
     UNBOUND,
     Counter,
@@ -152,7 +153,7 @@ class World:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self) -> None:
-        self.shard.use_map(MapState(self.map), self.now)
+        apply_to_tiers(self.shard, MapState(self.map), self.now)
         self.run()
 
     def set_tier(self, tier: Tier, node: str = ME, **change: object) -> TierRecord:
@@ -317,7 +318,7 @@ class World:
         store, slot = self.shard.store, slot_of(key(name))
         sight = store.find(key(name), slot, self.now, {})
         if isinstance(sight, Found | NeedsFetch):
-            return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.place])
+            return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.tier_index])
         is_asked = sight in (OUT, LACKING) and not self.is_alone
         return "remote" if is_asked and key(name) in self.peer.rows else None
 

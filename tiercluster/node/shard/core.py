@@ -19,6 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     ClusterInfo,
     Confirmed,
     Fields,
+    Handler,
     Kind,
     MovePart,
     Ping,
@@ -29,11 +30,10 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Result,
-    Route,
     Status,
     StatusQuery,
 )
-from tiercluster.cluster.protocol.node_status import HANDOFF_STUCK_S
+from tiercluster.cluster.protocol.node_status import HANDOFF_STUCK_S, encode_slot_status
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -72,18 +72,20 @@ from tiercluster.node.common.messages import (
     UseMap,
     Withhold,
 )
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.maintenance.restart import OPEN_REQUEST_ID
 from tiercluster.node.peers.membership.heartbeats import Heartbeats, HeartbeatSchedule
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import work_of
-from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.tiermap import MapState, Member, NodeState, TierMap
+from tiercluster.node.store.slot_states import status_of_slot
+from tiercluster.tiermap import TierMap
 
 from . import events
 from .engine import ShardEngine
 from .events import Event, NotSent
+from .map_steps import MapSteps
 from .requests import DATA, Replies, RequestGate, Requests, keys_of
 from .status import StatusReports
 from .subscribers import Subscribers
@@ -93,7 +95,7 @@ TICK_S = 0.01  # while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
 TIDY_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
-WHOLE_TICK_S = 0.1
+FULL_TICK_S = 0.1
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
@@ -127,6 +129,13 @@ class ShardCore:
             settings, view, outbox, lease, ownership, engine.sender, engine.replica_state, now
         )
         self._requests = Requests(engine, gate, replies, self.reports)
+        self.map_steps = MapSteps(
+            engine=engine,
+            ownership=ownership,
+            heartbeats=self._heartbeats,
+            subscribers=self._subscribers,
+            update_gate=self._update_gate,
+        )
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.longest_gap_s
@@ -134,7 +143,7 @@ class ShardCore:
         self._next_stats = self._next_tidy = self._next_notice = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
-        self._whole_tick_at = 0.0
+        self._full_tick_at = 0.0
         self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
         # Whether this loop iteration has received something that background work may be waiting
@@ -247,13 +256,13 @@ class ShardCore:
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
-        is_recent = now < self._whole_tick_at + WHOLE_TICK_S and not is_untidy
+        is_recent = now < self._full_tick_at + FULL_TICK_S and not is_untidy
         if not is_untidy and self.engine.works_from == inf:
             self._sender.tick(now)
         elif is_recent and self._background.has_clients(now) and self._jobs.allows_brief_tick:
             self._jobs.tick_briefly(now)
         else:
-            self._whole_tick_at = now
+            self._full_tick_at = now
             self._jobs.tick(now)
 
     def _count_caps(self) -> None:
@@ -298,23 +307,31 @@ class ShardCore:
             self.has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
-        match KINDS[request.kind].route:
-            case Route.ENGINE:
+        match KINDS[request.kind].handler:
+            case Handler.ENGINE:
                 if answer := self.engine.handle(request, origin, now):
                     self._replies.send(origin, *answer, now)
                 elif _is_patient(request.fields):
                     self._replies.defer(origin, now)
-            case Route.HEARTBEATS:
+            case Handler.HEARTBEATS:
                 self._answer_peer(origin, request, now)
-            case Route.SUBSCRIBERS:
+            case Handler.SUBSCRIBERS:
                 self._subscribers.subscribe(origin, request, now)
-            case Route.CONTROL:
+            case Handler.CONTROL:
                 self._pass_to_control(origin, request, now)
             case _ if isinstance(request.fields, StatusQuery):
-                status = self.reports.brief() if request.fields.brief else self.status(now)
+                status = self._answer_status_query(request.fields, now)
                 self._replies.send(origin, Status.OK, status, b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)
+
+    def _answer_status_query(self, query: StatusQuery, now: float) -> Result:
+        """Return the status of one slot, a brief status of this node, or its full status."""
+        if query.slot is not None:
+            return encode_slot_status(status_of_slot(self.engine.store, query.slot))
+        if query.brief:
+            return self.reports.brief()
+        return self.status(now)
 
     def _answer_peer(self, origin: Origin, request: Request, now: float) -> None:
         match request.fields:
@@ -361,10 +378,10 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started(boot_id, is_cold_starting, arrears):
+            case events.Started(boot_id, is_cold_starting, missed_changes):
                 self.engine.wall.boot_id = boot_id
-                if arrears:
-                    self.engine.startup.use_arrears(arrears)
+                if missed_changes:
+                    self.engine.startup.use_missed_changes(missed_changes)
                 self.engine.startup.begin()
                 if is_cold_starting:
                     self.engine.startup.await_process(now)
@@ -413,7 +430,7 @@ class ShardCore:
     def _handle_order(self, order: ShardOrder, now: float) -> None:
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
-                self._use_map(state, now)
+                self.map_steps.apply(state, now)
             case Withhold(nodes, ready, timeout_multiplier):
                 self._heartbeats.withhold(nodes, may_grant=ready)
                 self._heartbeats.set_timeout_multiplier(timeout_multiplier)
@@ -448,62 +465,6 @@ class ShardCore:
         self._update_gate()
         self.engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
-
-    def _use_map(self, state: MapState, now: float) -> None:
-        """Apply a new map to every component of the shard.
-
-        No request is handled between these calls, and nothing is sent until the step ends. The
-        order matters because each component reads what the ones before it have computed; the
-        comments say what.
-        """
-        old = self.view.map
-        new = state.map
-        me = new.member(self._settings.id)
-        is_resumed = old.is_stopped and not new.is_stopped
-        if is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun:
-            self.engine.shutdown.unseal()
-        # A sealed store takes no map in which this node serves. Its disk stays valid for the slots
-        # that it owned to the end only because no other node can serve them until this node has
-        # applied a newer map, or is out.
-        if self.engine.store.is_sealed and me is not None and me.serves and not new.is_stopped:
-            return
-        # 1. Seal before anything changes: the seal records the slots of the old map.
-        if me is not None and me.incarnation == self._ownership.incarnation:
-            self._seal_if_over(me, new)
-        # 2. Effects are carried out in order, so links to new members come before messages to them.
-        self._outbox.append(LinkPeers(new))
-        # 3. Advance the view, which all later steps read, and update the tiers.
-        self.engine.use_map(state, now)
-        # 4. Update the lease and the grants. If this node is a grantor and confirms the map at
-        #    once, step 5 counts that, and a single node serves without a pause.
-        self._heartbeats.update_members(now)
-        # 5. Release and gain slots. This also sets the incarnation, which steps 6 to 8 need.
-        changed = self._ownership.use_map(new, now)
-        # 6. Restore the previous incarnation's slots before step 7 compares the old holders with
-        #    the new. Otherwise those slots would count as newly gained, and as incomplete.
-        self.engine.startup.adopt_or_wipe(self._ownership, now)
-        # 7. Update the copies, the visibility of entries, and the replication streams.
-        self.engine.use_ownership(self._ownership.incarnation, changed, now)
-        # 8. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
-        self._update_gate()
-        if new.version != old.version:
-            self._subscribers.push_change(now)
-
-    def _seal_if_over(self, me: Member, new: TierMap) -> None:
-        """Freeze the store if this map takes the node's slots because the node is stopping.
-
-        Its entries are then saved for the next incarnation, instead of being hidden like those of
-        any other lost slot.
-        """
-        is_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
-        # A handover is final only if the map knows of the stop:
-        # 1. This node is drained, and gets a signal. Its NodeStopping is delayed.
-        # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
-        # 3. It owns keys that it never serves, and applies no map, so it cannot hand over.
-        is_out = self._heartbeats.hands_over and me.state is not NodeState.UP
-        has_left = is_out or (me.stopping and me.handed_over)
-        if has_left or (new.is_stopped and (me.stopping or is_awaited)):
-            self.engine.seal()
 
     # --- whether this node serves -----------------------------------------------------------------
 

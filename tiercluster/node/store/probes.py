@@ -17,6 +17,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.messages import Probed, ProbeDenied
+from tiercluster.node.common.tier_index import COLD, HOT, TIER_INDEXES, TierIndex
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.settings import NodeSettings
@@ -25,7 +26,7 @@ from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdRes
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.slow_disk import SlowDisk
-from tiercluster.node.store.tiers.entry import COLD, HOT, NEVER
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.node.store.tiers.warm import WarmTier
 from tiercluster.tiermap import TIERS, Tier
@@ -44,7 +45,7 @@ PAUSE_S = 0.1  # between the probes of a tier in doubt
 _HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Probes:
     """Runs the health probes of tiers that the control worker or an operator requests.
 
@@ -56,46 +57,46 @@ class Probes:
     ``before_probe`` and ``found_empty``: see `Startup`.
     """
 
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
-    _settings: NodeSettings
-    _outbox: Outbox
-    _ledger_writer: LedgerWriter
-    _slow_disk: SlowDisk
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
+    settings: NodeSettings
+    outbox: Outbox
+    ledger_writer: LedgerWriter
+    slow_disk: SlowDisk
     before_probe: Callable[[], None]
     found_empty: Callable[[bool], bool]
 
     def __post_init__(self) -> None:
-        self._deadline_s = self._settings.cold.deadline_s
+        self._deadline_s = self.settings.cold.deadline_s
 
     def probe(self, tier: Tier, now: float) -> None:
-        place = TIERS.index(tier)
-        local = self._store.tier_health.tiers[place]
+        tier_index = TierIndex(TIERS.index(tier))
+        local = self.store.tier_health.tiers[tier_index]
         breaker = local.breaker
         if local.is_closing:  # a probe would open its files again, and might hang there
-            self._outbox.control(ProbeDenied(tier, CLOSING_S))
+            self.outbox.control(ProbeDenied(tier, CLOSING_S))
             return
         if breaker.is_probing(now):
             return
         probe_id = breaker.try_probe(now)
         if probe_id is not None or breaker.allows(now):
-            self._begin(place, probe_id, now)
+            self._begin(tier_index, probe_id, now)
         else:
-            self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
+            self.outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
-    def _begin(self, place: int, probe_id: int | None, now: float) -> None:
+    def _begin(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
         """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
-        if place == COLD:
+        if tier_index == COLD:
             self.before_probe()
-            self._queue.submit(
-                partial(ColdProbe, commits=self._ledger_writer.commits_on_disk),
+            self.cold_queue.submit(
+                partial(ColdProbe, commits=self.ledger_writer.commits_on_disk),
                 lambda outcome, at: self._cold_probed(probe_id, outcome, at),
                 now,
                 self._deadline_s + SYNC_S,
             )
         else:
-            self._end(place, probe_id, probe_memory(self._store, place), 0.0, now)
+            self._end(tier_index, probe_id, probe_memory(self.store, tier_index), 0.0, now)
 
     def _cold_probed(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
         match outcome:
@@ -103,13 +104,13 @@ class Probes:
                 is_emptied = self._note_losses(is_empty, has_ledger)
                 failure = self._failure_of_speed(took_s)
                 if failure is None:
-                    self._recovery.write_succeeded(COLD)
+                    self.recovery.write_succeeded(COLD)
                 self._end(COLD, probe_id, failure, took_s, now, is_emptied)
             case Failure():
-                log = self._store.log
-                budget = self._store.budget
+                log = self.store.log
+                budget = self.store.budget
                 if outcome.kind is FailureKind.NO_SPACE and log.has_leftovers:
-                    trim(self._store, self._queue, budget.log_bytes, now)
+                    trim(self.store, self.cold_queue, budget.log_bytes, now)
                 self._end(COLD, probe_id, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, probe_id, _BUSY, 0.0, now)
@@ -118,8 +119,8 @@ class Probes:
         """Return a failure if a disk has answered a probe correctly, but is too slow to return."""
         if took_s > self._deadline_s:
             return _LATE
-        is_out = not self._store.tier_health.tiers[COLD].is_readable
-        return _STILL_SLOW if is_out and self._slow_disk.must_stay_out else None
+        is_out = not self.store.tier_health.tiers[COLD].is_readable
+        return _STILL_SLOW if is_out and self.slow_disk.must_stay_out else None
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.
@@ -127,35 +128,35 @@ class Probes:
         Returns:
             Whether all of the tier's data is gone.
         """
-        has_lost_log = is_empty and self._store.budget.log_bytes > 0
-        had_ledger = any(self._ledger_writer.commits_on_disk)
+        has_lost_log = is_empty and self.store.budget.log_bytes > 0
+        had_ledger = any(self.ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self.found_empty(has_ledger)
         if has_ledger:
             if has_lost_log:
-                self._store.abandon_log()
+                self.store.abandon_log()
             return False
         if is_emptied := has_lost_index or has_lost_log or had_ledger:
-            self._store.abandon(COLD)
+            self.store.abandon(COLD)
         return is_emptied
 
     def _end(
         self,
-        place: int,
+        tier_index: TierIndex,
         probe_id: int | None,
         failure: Failure | None,
         took_s: float,
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        local = self._store.tier_health.tiers[place]
+        local = self.store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
             local.doubt()
         if probe_id is not None:
             local.breaker.probe_result(probe_id, failure is None, now)
-        if place == COLD and local.closed_generation is not None:
+        if tier_index == COLD and local.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
-            self._queue.close_store(now)
-        self._outbox.control(Probed(TIERS[place], failure, took_s, is_emptied))
+            self.cold_queue.close_store(now)
+        self.outbox.control(Probed(TIERS[tier_index], failure, took_s, is_emptied))
 
 
 @dataclass(slots=True)
@@ -171,7 +172,7 @@ class _Watch:
     is_probing: bool = False
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class RoutineProbes(Job):
     """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
@@ -184,16 +185,16 @@ class RoutineProbes(Job):
     same recovery as a failed write would (`recovery_table`).
     """
 
-    _store: EntryStore
-    _queue: ColdQueue
-    _recovery: Recovery
-    _settings: NodeSettings
+    store: EntryStore
+    cold_queue: ColdQueue
+    recovery: Recovery
+    settings: NodeSettings
 
     def __post_init__(self) -> None:
-        self._tier_health = self._store.tier_health
-        self._limits = self._settings.hot, self._settings.warm, self._settings.cold
-        self._interval_s = self._settings.recovery.routine_probe_s
-        self._watches: dict[int, _Watch] = {}  # by place, of the tiers in use
+        self._tier_health = self.store.tier_health
+        self._limits = self.settings.hot, self.settings.warm, self.settings.cold
+        self._interval_s = self.settings.recovery.routine_probe_s
+        self._watches: dict[TierIndex, _Watch] = {}  # of the tiers in use
         self._has_doubts = False  # about some tier, at the last tick
 
     @property
@@ -205,63 +206,67 @@ class RoutineProbes(Job):
         self._watches.clear()
 
     def tick(self, now: float) -> None:
-        for place, tier in enumerate(self._tier_health.tiers):
+        for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             is_doubted = tier.take_doubt()
             if not tier.is_readable:
-                self._watches.pop(place, None)
+                self._watches.pop(tier_index, None)
                 continue
-            watch = self._watches.get(place) or self._trust(place, now)
+            watch = self._watches.get(tier_index) or self._trust(tier_index, now)
             if is_doubted and not watch.failures:
                 watch.probes = 1
                 watch.failures = 1
                 watch.due = now + PAUSE_S
             if now >= watch.due and not watch.is_probing:
-                self._begin(place, watch, now)
+                self._begin(tier_index, watch, now)
         self._has_doubts = any(watch.failures for watch in self._watches.values())
 
-    def _trust(self, place: int, now: float) -> _Watch:
-        self._watches[place] = watch = _Watch(now + self._interval_s)
+    def _trust(self, tier_index: TierIndex, now: float) -> _Watch:
+        self._watches[tier_index] = watch = _Watch(now + self._interval_s)
         return watch
 
-    def _begin(self, place: int, watch: _Watch, now: float) -> None:
+    def _begin(self, tier_index: TierIndex, watch: _Watch, now: float) -> None:
         watch.is_probing = True
-        end = partial(self._end, place, watch)
-        if place == COLD:
+        end = partial(self._end, tier_index, watch)
+        if tier_index == COLD:
             probe = partial(ColdProbe, is_routine=True)
-            self._queue.submit(probe, end, now, inf)
+            self.cold_queue.submit(probe, end, now, inf)
         else:
-            end(probe_memory(self._store, place), now)
+            end(probe_memory(self.store, tier_index), now)
 
-    def _end(self, place: int, watch: _Watch, outcome: ColdResult | None, now: float) -> None:
-        tier = self._tier_health.tiers[place]
-        limits = self._limits[place]
-        if self._watches.get(place) is not watch or not tier.is_readable:
+    def _end(
+        self, tier_index: TierIndex, watch: _Watch, outcome: ColdResult | None, now: float
+    ) -> None:
+        tier = self._tier_health.tiers[tier_index]
+        limits = self._limits[tier_index]
+        if self._watches.get(tier_index) is not watch or not tier.is_readable:
             return
         watch.is_probing = False
         watch.due = now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
-            self._recovery.succeeded(place, is_write=True, now=now)
-        elif self._is_evidence(place, outcome, now):
+            self.recovery.succeeded(tier_index, is_write=True, now=now)
+        elif self._is_evidence(tier_index, outcome, now):
             tier.count_error(outcome, now)
             watch.failures += 1
             if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
                 detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"
-                self._tier_health.trip(place, Failure(outcome.kind, detail), now)
+                self._tier_health.trip(tier_index, Failure(outcome.kind, detail), now)
         if watch.failures < limits.trip_rate * watch.probes:
-            self._trust(place, now)
+            self._trust(tier_index, now)
 
-    def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
+    def _is_evidence(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
         """Handle a failed probe, and return whether it counts toward failing the tier over.
 
         A full or read-only disk starts the same recovery as after a failed write, such as shrinking
         the tier. A read-only error does not count once the tier is in read-only mode.
         """
         if failure.kind in _HAVE_STRATEGY:
-            strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
-            if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
-                trim(self._store, self._queue, self._store.budget.log_room, now)
-        is_degraded = self._tier_health.tiers[place].is_read_only
+            strategy = self.recovery.failed(
+                tier_index, failure, now, FailedOperation(is_write=True)
+            )
+            if tier_index == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
+                trim(self.store, self.cold_queue, self.store.budget.log_room, now)
+        is_degraded = self._tier_health.tiers[tier_index].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 
 
@@ -320,9 +325,9 @@ class ReadOnlyProber(Job):
             self._recovery.write_succeeded(COLD)
 
 
-def probe_memory(store: EntryStore, place: int) -> Failure | None:
+def probe_memory(store: EntryStore, tier_index: TierIndex) -> Failure | None:
     """Write and read back a test entry in the hot or warm tier. Return the failure, if any."""
-    if place == HOT:
+    if tier_index == HOT:
         return _probe_hot(store.hot)
     return _probe_warm(store.warm, store.packed.packer)
 

@@ -8,17 +8,18 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.node.engine_maps import apply_to_tiers
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
+from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.maintenance import restart
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.operations import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
@@ -51,7 +52,7 @@ def test_the_index_is_unpacked_before_the_node_joins_when_a_pause_costs_it_nothi
     stop(world)
     world.shard, opened = world.start("boot-2"), world.cold.opened()
     world.shard.startup.store_opened(opened, world.now)
-    world.shard.use_map(MapState(world.map), world.now)
+    apply_to_tiers(world.shard, MapState(world.map), world.now)
     world.shard.startup.adopt(replace(opened, index=b""), range(SLOTS), world.now)
     assert world.get("k") == b"v"
 
@@ -204,7 +205,7 @@ def test_only_slots_that_this_node_still_owns_are_adopted() -> None:
     fill(world, 50)
     stop(world)
     world.shard = world.start("boot-2")
-    world.shard.use_map(MapState(world.map), world.now)
+    apply_to_tiers(world.shard, MapState(world.map), world.now)
     opened = world.cold.opened()
     world.shard.wall.offset_s = WALL
     world.shard.startup.adopt(opened, range(0, SLOTS, 2), world.now)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from tiercluster.cluster.protocol.messages import OK, Kind, Offer, ReplicaVersions, Reply
+from tiercluster.cluster.protocol.messages import OK, Kind, ReplicaVersions, Reply, VersionsPage
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
@@ -28,7 +28,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
-from tiercluster.node.store.tables.key_hashes import WORD_BITS
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 
 from .sender import ReplicationSender
 from .stream import Keep
@@ -58,7 +58,7 @@ class Check:
         return version in self.offered.get(slot, ())
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Checks:
     """Finds the entries that a replica still has on disk, so that a backfill can skip them.
 
@@ -68,17 +68,17 @@ class Checks:
         kept: How many entries the owners did not have to send to this node.
     """
 
-    _store: EntryStore
-    _versions: Versions
-    _sender: ReplicationSender
-    _peers: PeerRequests
-    _outbox: Outbox
+    store: EntryStore
+    versions: Versions
+    sender: ReplicationSender
+    peers: PeerRequests
+    outbox: Outbox
 
     def __post_init__(self) -> None:
         self.kept = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        return ("kept_entries", self.kept), ("slots_unchecked", len(self._store.unchecked))
+        return ("kept_entries", self.kept), ("slots_unchecked", len(self.store.unchecked))
 
     # --- the owner --------------------------------------------------------------------------------
 
@@ -100,20 +100,20 @@ class Checks:
 
         def finish(reply: Reply | None, now: float) -> None:
             offer = reply.fields if reply else None
-            if not isinstance(offer, Offer):
+            if not isinstance(offer, VersionsPage):
                 then(None, now)
                 return
             # An unconfirmed change is sent even if this replica has it, so that it enters the
             # replica's uncommitted suffix.
-            unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
+            unconfirmed = self.sender.unconfirmed_versions() if offer.versions else set()
             versions = iter(offer.versions)
             runs = zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
-            end = END if offer.slot < 0 else offer.slot << WORD_BITS | offer.word
+            end = END if offer.slot < 0 else offer.slot << KEY_HASH_BITS | offer.key_hash
             then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
 
-        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << WORD_BITS))
-        if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
+        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << KEY_HASH_BITS))
+        if not self.peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
@@ -126,19 +126,21 @@ class Checks:
 
         def known(end: int, now: float) -> None:
             same: list[Same] = []
-            for slot, words in spans(slots, check.position, end):
+            for slot, key_hashes in spans(slots, check.position, end):
                 # Only its key could tell whether a prefix delete has ended an entry.
-                marks = (mark for mark in self._store.clears if mark.slots[slot])
-                marked = {self._store.hashes.words_of(mark.prefix) for mark in marks}
-                for word, address, expires, version in self._versions.entries(slot, words):
-                    is_visible = expires > now and not any(word in span for span in marked)
+                tombstones = (tombstone for tombstone in self.store.clears if tombstone.slots[slot])
+                marked = {
+                    self.store.hashes.hash_range_of(tombstone.prefix) for tombstone in tombstones
+                }
+                for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
+                    is_visible = expires > now and not any(key_hash in span for span in marked)
                     if is_visible and check.has(slot, version):
                         same.append((slot, version, expires))
                         check.kept.add(address)
             check.position = end
             then(same, now)
 
-        self._versions.read(slots, check.position, check.end, known, now)
+        self.versions.read(slots, check.position, check.end, known, now)
 
     def vouch(self, check: Check, same: Iterable[Same]) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
@@ -146,7 +148,9 @@ class Checks:
         for slot, version, expires in same:
             by_slot[slot][version] = expires
         pages = spans(by_slot, check.first, check.end)
-        self._sender.keep(check.node, [Keep(slot, words, by_slot[slot]) for slot, words in pages])
+        self.sender.keep(
+            check.node, [Keep(slot, key_hashes, by_slot[slot]) for slot, key_hashes in pages]
+        )
 
     # --- the replica ------------------------------------------------------------------------------
 
@@ -171,25 +175,31 @@ class Checks:
             A refusal, or None if the answer will follow through the outbox once the page is read.
         """
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
-        if not may_answer(slots, version) or self._store.is_loading:
+        if not may_answer(slots, version) or self.store.is_loading:
             return NOT_NOW
         # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
         # that was merely kept would be removed at the end of the backfill.
-        slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
-        first = asked.slot << WORD_BITS | asked.word
+        slots = sorted(set(slots) - self.sender.uncommitted.slots_of_divergent_writes())
+        first = asked.slot << KEY_HASH_BITS | asked.key_hash
 
         def known(end: int, now: float) -> None:
             by_slot = {
                 slot: slot_versions
-                for slot, words in spans(slots, first, end)
-                if (slot_versions := [entry[-1] for entry in self._versions.entries(slot, words)])
+                for slot, key_hashes in spans(slots, first, end)
+                if (
+                    slot_versions := [
+                        entry[-1] for entry in self.versions.entries(slot, key_hashes)
+                    ]
+                )
             }
             counts = tuple(map(len, by_slot.values()))
             versions = tuple(chain(*by_slot.values()))
-            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            self._outbox.answer(origin, (OK, Offer(tuple(by_slot), counts, versions, *after), b""))
+            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
+            self.outbox.answer(
+                origin, (OK, VersionsPage(tuple(by_slot), counts, versions, *after), b"")
+            )
 
-        self._versions.read(slots, first, END, known, now)
+        self.versions.read(slots, first, END, known, now)
         return None
 
     def keep(self, keep: Keep) -> None:
@@ -197,10 +207,10 @@ class Checks:
 
         If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.
         """
-        count = self._versions.confirm(*keep)
+        count = self.versions.confirm(*keep)
         self.kept += count
         # 1. We offer x. Then the disk evicts it, or fails.
         # 2. The owner tells us to keep x, and does not send it.
         # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
         if count < len(keep.expiries):
-            self._store.completeness.lose((keep.slot,))
+            self.store.completeness.lose((keep.slot,))

@@ -36,6 +36,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tier_index import DIVERGENT, REMOTE
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.completeness import Completeness
@@ -44,8 +45,8 @@ from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outco
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
-from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
-from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, REMOTE
+from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, KeyHashes
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import any_selects
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
@@ -59,32 +60,32 @@ ASKED_KEYS = 1000  # in one message
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ReplicaReads:
     """Lets an owner fetch entries and lists of keys from the replicas of incomplete slots.
 
     A replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed.
     """
 
-    _sender: ReplicationSender
-    _state: ReplicaState
-    _tiering: Tiering
-    _peers: PeerRequests
-    _hashes: KeyHashes
+    sender: ReplicationSender
+    replica_state: ReplicaState
+    tiering: Tiering
+    peers: PeerRequests
+    hashes: KeyHashes
     silent_s: float
 
     def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
         self._whole: set[int] = set()  # see `have_all`
-        self.forget = self._sender.unwatch
-        self.is_new = self._state.is_new
+        self.forget = self.sender.unwatch
+        self.is_new = self.replica_state.is_new
 
     def use_timeout_multiplier(self, factor: float) -> None:
         self.timeout_multiplier = factor
 
     def exist(self, slot: int) -> bool:
         """Whether the slot has a replica that can be asked."""
-        return bool(self._sender.replicas_of(slot))
+        return bool(self.sender.replicas_of(slot))
 
     def have_all(self, slot: int) -> bool:
         """Whether a replica said that the slot was complete, when it last listed its keys."""
@@ -105,7 +106,7 @@ class ReplicaReads:
         entries = query.from_replicas
         by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
-            for node in self._sender.replicas_of(slot):
+            for node in self.sender.replicas_of(slot):
                 by_node[node].append(key)
         batches = [
             (node, node_keys[at : at + ASKED_KEYS])
@@ -118,19 +119,21 @@ class ReplicaReads:
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
             if reply is None:
-                self._sender.contact.expect((node,), now)
+                self.sender.contact.expect((node,), now)
             silent_s = self.silent_s * self.timeout_multiplier
-            is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
+            is_silent = reply is None and node in self.sender.contact.silent(now, silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown
             for key, outcome in zip(asked, found, strict=True):
                 if outcome is None or key not in entries:
                     continue
-                if isinstance(outcome, Found) and outcome.place == DIVERGENT:
+                if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
                     self._adopt(key, outcome, now)
                 elif not isinstance(entries[key], Found):
                     entries[key] = (
-                        outcome._replace(place=REMOTE) if isinstance(outcome, Found) else outcome
+                        outcome._replace(tier_index=REMOTE)
+                        if isinstance(outcome, Found)
+                        else outcome
                     )
             waiting -= 1
             if not waiting:
@@ -140,7 +143,7 @@ class ReplicaReads:
         # 1. We lack a key, and ask the replica, which sends its value.
         # 2. Meanwhile a client deletes the key here.
         # 3. The value arrives. A backfill would store it, and the key would be back.
-        self._sender.watch(entries, [key for _, asked in batches for key in asked])
+        self.sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
             must_be_sure = query.shows_out and query.doubts_absence
             step_bytes = query.max_bytes if query.is_background else 0
@@ -149,7 +152,7 @@ class ReplicaReads:
             )
             done = partial(finish, node, asked)
             timeout_s = min((query.until - now) / 2, TIMEOUT_S)
-            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
+            if not self.peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
                 done(None, now)
         return bool(batches)
 
@@ -160,13 +163,13 @@ class ReplicaReads:
         this removes the key from the pending answers, so the key is looked up again.
         """
         slot = slot_of(key)
-        self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
-        self._sender.adopt(slot, key, divergent_write)
+        self.tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
+        self.sender.adopt(slot, key, divergent_write)
         # From now on this node cannot tell whether a write in doubt was applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
         # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
-        self._state.adopted(slot, now)
+        self.replica_state.adopted(slot, now)
 
     def keys(
         self,
@@ -187,12 +190,12 @@ class ReplicaReads:
             now: Monotonic seconds.
             most: The page size for each replica; 0 for the default.
         """
-        if not self._sender.unpeered().isdisjoint(slots):
+        if not self.sender.unpeered().isdisjoint(slots):
             then(None, now)
             return
         by_node = defaultdict[str, list[int]](list)
         for slot in slots:
-            for node in self._sender.replicas_of(slot):
+            for node in self.sender.replicas_of(slot):
                 by_node[node].append(slot)
         asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
         pages: list[ReplicaPage | None] = []
@@ -200,9 +203,9 @@ class ReplicaReads:
         # 1. The owner stores a key and sends it on. Then its tier fails.
         # 2. The replica lists its keys before it has that one, and the slot counts as complete.
         # 3. The replica confirms the write, the client is told that it is done, and reads miss.
-        changed = self._sender.unconfirmed_keys(set(slots), now)
+        changed = self.sender.unconfirmed_keys(set(slots), now)
         late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
-        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
+        cleared = self.sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
 
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
@@ -211,16 +214,16 @@ class ReplicaReads:
                 return
             if not prefix and all(pages):
                 lacking = Counter(slot for page in pages if page for slot in page.lacking)
-                self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
+                self.replica_state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
                 self._whole.difference_update(slots)
                 self._whole.update(s for page in pages if page for s in page.whole if s in asked_of)
-            page = _joined(pages, late, first, self._hashes)
+            page = _joined(pages, late, first, self.hashes)
             is_in_doubt = page and cleared and any(any_selects(cleared, key) for key in page[0])
             then(None if is_in_doubt else page, now)
 
         for node, held in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << WORD_BITS), most)
-            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
+            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << KEY_HASH_BITS), most)
+            if not self.peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
             then(([], END), now)
@@ -238,15 +241,15 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
-    columns = values.sizes, values.flags, values.versions, values.ttls, values.places
+    columns = values.sizes, values.flags, values.versions, values.ttls, values.found_in
     sizes = [max(size, 0) for size in values.sizes]
     if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
         return []
     return [
-        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, place)
+        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, tier_index)
         if size >= 0
         else (None if size == MISS else LATER)
-        for size, flags, version, ttl, place, value in zip(
+        for size, flags, version, ttl, tier_index, value in zip(
             *columns, values_of(reply.body, sizes), strict=True
         )
     ]
@@ -271,13 +274,15 @@ def _joined(
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
-    end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
+    end = min(
+        END if page.slot < 0 else page.slot << KEY_HASH_BITS | page.key_hash for page in given
+    )
     keys = [key for page in given for key in page.keys]
     keys += [key for key in late if first <= hashes.position_of(key) < end]
     return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class ReplicaAnswers:
     """The replica's side: answers an owner's requests for entries and for lists of keys.
 
@@ -286,17 +291,17 @@ class ReplicaAnswers:
     this node's failed tiers (`Backfill.gives_up`).
     """
 
-    _lookup: Lookup
-    _walk: Walk
-    _completeness: Completeness
-    _uncommitted: UncommittedSuffix
-    _outbox: Outbox
-    _background: BackgroundBudget
+    lookup: Lookup
+    walk: Walk
+    completeness: Completeness
+    uncommitted: UncommittedSuffix
+    outbox: Outbox
+    background: BackgroundBudget
     may_answer: Callable[[Sequence[int], int], bool]
     gives_up: Callable[[float], bool]
 
     def __post_init__(self) -> None:
-        self._lane = self._background.lane()
+        self._throttle = self.background.throttle()
 
     def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
         """As a replica, answer the owner's request for entries that it lacks.
@@ -310,7 +315,7 @@ class ReplicaAnswers:
         """
         slots = slots_of(asked.keys)
         count = len(asked.keys)
-        divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
+        divergent_writes = [*map(self.uncommitted.is_divergent, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self.may_answer(slots, version):
@@ -319,12 +324,12 @@ class ReplicaAnswers:
             gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
             for index, outcome in enumerate(outcomes):
                 if isinstance(outcome, Found) and divergent_writes[index]:
-                    gathering.fill(index, outcome._replace(place=DIVERGENT))
+                    gathering.fill(index, outcome._replace(tier_index=DIVERGENT))
                 elif isinstance(outcome, Found):
                     value = head_of(outcome.value, outcome.flags) if asked.heads else outcome.value
                     gathering.fill(index, outcome._replace(value=value))
             if asked.step_bytes:
-                self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
+                self._throttle.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
         if not self.may_answer(slots, version):
@@ -334,10 +339,10 @@ class ReplicaAnswers:
         heads = asked.heads and not any(divergent_writes)
         max_bytes = PORTION_BYTES
         if asked.step_bytes:
-            max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
+            max_bytes = min(asked.step_bytes, self._throttle.step(now).size_bytes)
         shows_out = asked.must_be_sure or (asked.is_backfill and not self.gives_up(now))
         query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
-        return self._lookup.run(query, now)
+        return self.lookup.run(query, now)
 
     def keys(self, asked: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
         """Answer an owner's request for a page of keys.
@@ -352,19 +357,19 @@ class ReplicaAnswers:
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or not self.may_answer(slots, version):
-                self._outbox.answer(origin, NOT_NOW)
+                self.outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
-            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            lacking = tuple(filter(self._completeness.lacks_for_good, slots))
-            whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
-            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
+            after = (-1, 0) if end == END else divmod(end, 1 << KEY_HASH_BITS)
+            lacking = tuple(filter(self.completeness.lacks_for_good, slots))
+            whole = tuple(slot for slot in slots if slot not in self.completeness.incomplete)
+            self.outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
         if not self.may_answer(slots, version):
             return _NO_REPLICA
-        first = asked.slot << WORD_BITS | asked.word
+        first = asked.slot << KEY_HASH_BITS | asked.key_hash
         most = min(asked.most or PAGE, PAGE)
         gives_up = bool(asked.prefix) or self.gives_up(now)  # a backfill has no prefix
         listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)
-        self._walk.keys(listing, listed, now)
+        self.walk.keys(listing, listed, now)
         return None
