@@ -42,7 +42,7 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.tiermap import TIERS, AdminState, relied_on, ReasonCode
+from tiercluster.tiermap import TIERS, AdminState, ReasonCode, relied_on
 
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
