@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 
 from tests.unit.node.shard_world import key, noise
@@ -21,7 +19,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RunProbe, StopServing, StoreClosed
 from tiercluster.node.maintenance import restart
-from tiercluster.tiermap import MapState, Tier
+from tiercluster.tiermap import Tier
 
 from .world import Node, store
 
@@ -237,14 +235,3 @@ def test_a_stop_before_a_slow_disk_has_opened_leaves_its_ledger_valid(node: Node
     assert node.core.engine.shutdown.is_over
     node.start()
     assert node.get("k") == b"5"
-
-
-def test_the_disk_of_another_cluster_is_wiped(node: Node) -> None:
-    node.stop()
-    node.state = MapState()
-    with patch.object(node.disk, "do", wraps=node.disk.do) as carry_out:
-        node.start()
-
-    commands = [call.args[0] for call in carry_out.call_args_list]
-    assert any(isinstance(command, ColdOpen) and command.wipe for command in commands)
-    assert node.get("k") is None

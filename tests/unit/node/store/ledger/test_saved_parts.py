@@ -9,6 +9,7 @@ from tiercluster.cluster.protocol.messages import MovePart, Via
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.store.parts.collector import Collector
 from tiercluster.operations.parts import ID_BYTES, Part
+from tiercluster.tiermap import MapState
 
 from .world import Node
 
@@ -57,3 +58,12 @@ def test_a_stop_keeps_the_reads_since_a_part_was_recorded(node: Node) -> None:
     node.stop()
     node.start()
     assert node.core.engine.store.parts.values[PART.id].hits == 1
+
+
+def test_the_disk_of_another_cluster_keeps_neither_parts_nor_entries(node: Node) -> None:
+    write_part(node)
+    node.stop()
+    node.state = MapState()  # the next start founds a new cluster
+    node.start()
+    assert PART.id not in node.core.engine.store.parts.values
+    assert node.get("persistent") is None
