@@ -41,6 +41,7 @@ from .measuring import Latencies
 
 MAX_THREADS = 256
 MAX_BATCH = 10_000
+DEFAULT_DURATION_S = 10.0
 PERCENTILES = (50, 90, 99, 99.9)
 GZIP_MAGIC = b"\x1f\x8b"
 _DIGEST_BYTES = 32
@@ -65,15 +66,20 @@ class BenchPlan:
 
     def streams(self) -> list[Iterator[list[str]]]:
         """Return an iterator for each worker, which yields the keys of each request."""
-        found = [batches(keys, self.batch) for keys in self._sources()]
+        streams = [batches(keys, self.batch) for keys in self._key_sources()]
         if self.requests is None:
-            return found
-        # Worker 0 also plays the remainder.
-        each, rest = divmod(self.requests, self.threads)
-        counts = [each + (rest if worker == 0 else 0) for worker in range(self.threads)]
-        return list(map(itertools.islice, found, counts))
+            return streams
 
-    def _sources(self) -> list[Iterator[str]]:
+        # Divide the requests evenly, and give the remainder to the first worker.
+        per_worker, remainder = divmod(self.requests, self.threads)
+        limits = [per_worker] * self.threads
+        limits[0] += remainder
+        return [
+            itertools.islice(stream, limit) for stream, limit in zip(streams, limits, strict=True)
+        ]
+
+    def _key_sources(self) -> list[Iterator[str]]:
+        """Return each worker's keys: its share of the trace, or else random Zipf-distributed keys."""
         workers = range(self.threads)
         if self.trace is not None:
             return [share(trace_keys(self.trace), worker, self.threads) for worker in workers]
@@ -183,43 +189,51 @@ def bench(
       tiercluster bench --trace web07.keys.gz --value-size 4KiB --json
     """
     params["keys"] = params.pop("key_count")
-    plan = _plan(params)
+    plan = _make_plan(params)
     space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
+
     with open_client(invocation_of(ctx), space, timeout) as client:
-        client.explain("anything")  # an unreachable cluster is reported at once
+        client.explain("anything")  # Fail at once if the cluster is unreachable.
         began = monotonic()
         try:
             workers = run(client, plan)
             took_s = monotonic() - began
         finally:
             if namespace is None:
-                _clear(client, space)
+                _clear_namespace(client, space)
+
     document = report(total(worker.tally for worker in workers), took_s)
     if as_json:
         print_json(document)
     else:
-        _show(document)
-    if errors := [worker.last_error for worker in workers if worker.last_error]:
+        _print_report(document)
+
+    errors = [worker.last_error for worker in workers if worker.last_error]
+    if errors:
         print_note(f"last error: {errors[-1]}")
-    ctx.exit(Code.FAILED if document["wrong"] or not document["operations"] else Code.DONE)
+    has_failed = document["wrong"] > 0 or document["operations"] == 0
+    ctx.exit(Code.FAILED if has_failed else Code.DONE)
 
 
-def _clear(client: Client, space: str) -> None:
+def _clear_namespace(client: Client, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
         print_note(f"could not remove the keys of namespace {space}: {error}")
 
 
-def _plan(params: dict[str, Any]) -> BenchPlan:
+def _make_plan(params: dict[str, Any]) -> BenchPlan:
+    """Build the plan from the command's options, and check that the trace file is readable."""
     trace = params["trace"]
     if trace is not None:
         try:
             next(trace_keys(trace), None)
         except OSError as error:
             raise Stop(Code.USAGE, f"cannot read the trace {trace}: {error}") from error
-    if params["seconds"] is None and params["requests"] is None and trace is None:
-        params["seconds"] = 10.0
+
+    is_endless = params["seconds"] is None and params["requests"] is None and trace is None
+    if is_endless:
+        params["seconds"] = DEFAULT_DURATION_S
     return BenchPlan(**params)
 
 
@@ -249,39 +263,49 @@ def report(tally: Tally, took_s: float) -> dict[str, Any]:
         "not_stored": tally.not_stored,
         "errors": tally.failed_reads + tally.failed_writes,
         "wrong": tally.wrong,
-        "read_ms": _latencies(tally.reads_took),
-        "write_ms": _latencies(tally.writes_took),
+        "read_ms": _summarize_latencies(tally.reads_took),
+        "write_ms": _summarize_latencies(tally.writes_took),
     }
 
 
-def _latencies(took: Latencies) -> dict[str, Any] | None:
-    if not took.count:
+def _summarize_latencies(latencies: Latencies) -> dict[str, Any] | None:
+    """Return the mean, percentiles and maximum in milliseconds; None without any requests."""
+    if not latencies.count:
         return None
-    found = {f"p{percent:g}": _ms(took.percentile(percent)) for percent in PERCENTILES}
-    mean = _ms(took.total_s / took.count)
-    return {"requests": took.count, "mean": mean, **found, "max": _ms(took.longest_s)}
+
+    percentiles = {
+        f"p{percent:g}": _to_ms(latencies.percentile(percent)) for percent in PERCENTILES
+    }
+    return {
+        "requests": latencies.count,
+        "mean": _to_ms(latencies.total_s / latencies.count),
+        **percentiles,
+        "max": _to_ms(latencies.longest_s),
+    }
 
 
-def _ms(seconds: float) -> float:
+def _to_ms(seconds: float) -> float:
     return round(seconds * 1000, 3)
 
 
-def _show(document: dict[str, Any]) -> None:
-    ratio = document["hit_ratio"]
+def _print_report(document: dict[str, Any]) -> None:
+    """Print a benchmark's results as a summary line and a table of latencies."""
+    hit_ratio = "-" if document["hit_ratio"] is None else f"{document['hit_ratio']:.2%}"
     click.echo(
         f"{document['operations']} operations in {document['seconds']:.1f} s: "
-        f"{document['operations_per_s']:.0f} per second   hit ratio "
-        f"{'-' if ratio is None else format(ratio, '.2%')}   not stored "
-        f"{document['not_stored']}   errors {document['errors']}   wrong {document['wrong']}"
+        f"{document['operations_per_s']:.0f} per second   hit ratio {hit_ratio}   "
+        f"not stored {document['not_stored']}   "
+        f"errors {document['errors']}   wrong {document['wrong']}"
     )
-    rows = [
-        (name, *(document[key].values()))
-        for name, key in (("read", "read_ms"), ("write", "write_ms"))
-        if document[key]
-    ]
+
+    rows = []
+    for request_kind in ("read", "write"):
+        latencies = document[f"{request_kind}_to_ms"]
+        if latencies:
+            rows.append((request_kind, *latencies.values()))
     if rows:
-        percents = [f"#p{percent:g} ms" for percent in PERCENTILES]
-        print_table(("request", "#count", "#mean ms", *percents, "#max ms"), rows)
+        percentile_headers = [f"#p{percent:g} ms" for percent in PERCENTILES]
+        print_table(("request", "#count", "#mean ms", *percentile_headers, "#max ms"), rows)
 
 
 # --- One worker -----------------------------------------------------------------------------------
@@ -300,24 +324,32 @@ class BenchClient(LoadClient):
     deadline: float = math.inf
 
     def steps(self) -> Iterator[None]:
+        """Send one request per step: usually a read that is followed by a write of the misses."""
         plan = self.plan
-        draw = random.Random(plan.seed * 1_000_003 + self.number)
+        rng = random.Random(plan.seed * 1_000_003 + self.number)
         for keys in self.batches:
             if monotonic() >= self.deadline:
                 return
-            if to_write := keys if draw.random() < plan.writes else self._misses(keys):
+
+            is_write_only = rng.random() < plan.writes
+            to_write = keys if is_write_only else self._read_and_find_misses(keys)
+            if to_write:
                 self.write({key: value_of(key, plan.value_size) for key in to_write}, plan.ttl)
             yield
 
-    def _misses(self, keys: list[str]) -> list[str]:
+    def _read_and_find_misses(self, keys: list[str]) -> list[str]:
         """Read the keys, verify the hits, and return the missing keys (none if the read fails)."""
-        if (found := self.read(keys).result) is None:
+        hits = self.read(keys).result
+        if hits is None:
             return []
-        self.tally.wrong += sum(not _is_right(key, value) for key, value in found.items())
-        return [key for key in dict.fromkeys(keys) if key not in found]
+
+        for key, value in hits.items():
+            if not _is_expected_value(key, value):
+                self.tally.wrong += 1
+        return [key for key in dict.fromkeys(keys) if key not in hits]
 
 
-def _is_right(key: str, value: Any) -> bool:
+def _is_expected_value(key: str, value: Any) -> bool:
     return isinstance(value, bytes) and value == value_of(key, len(value))
 
 
@@ -343,10 +375,11 @@ def trace_keys(file: Path) -> Iterator[str]:
     """
     with file.open("rb") as raw:
         is_gzip = raw.read(2) == GZIP_MAGIC
+
     with gzip.open(file, "rb") if is_gzip else file.open("rb") as lines:
         try:
             while line := lines.readline(_LINE_BYTES + 1):
-                if len(line) > _LINE_BYTES:  # a device may be endless
+                if len(line) > _LINE_BYTES:  # The path could be an endless device.
                     raise OSError(
                         f"{file} is corrupt or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
                     )
@@ -362,11 +395,11 @@ def zipf_weights(count: int, skew: float) -> array[float]:
     return array("d", itertools.accumulate(1 / k**skew for k in range(1, count + 1)))
 
 
-def zipf_keys(cumulated: array[float], seed: int) -> Iterator[str]:
+def zipf_keys(cumulative_weights: array[float], seed: int) -> Iterator[str]:
     """Draw keys forever, by the cumulative weights of `zipf_weights`."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     while True:
-        yield f"key:{bisect(cumulated, draw.random() * cumulated[-1])}"
+        yield f"key:{bisect(cumulative_weights, rng.random() * cumulative_weights[-1])}"
 
 
 def share(keys: Iterable[str], worker: int, workers: int) -> Iterator[str]:

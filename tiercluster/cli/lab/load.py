@@ -44,14 +44,17 @@ class Tally:
 
 
 def total(tallies: Iterable[Tally]) -> Tally:
-    summed = Tally()
+    """Add up the counters of several tallies, and merge their latency histograms."""
+    combined = Tally()
     for tally in tallies:
-        for name in Tally.__slots__:
-            if isinstance(value := getattr(tally, name), Latencies):
-                getattr(summed, name).merge(value)
+        for field_name in Tally.__slots__:
+            value = getattr(tally, field_name)
+            subtotal = getattr(combined, field_name)
+            if isinstance(value, Latencies):
+                subtotal.merge(value)
             else:
-                setattr(summed, name, getattr(summed, name) + value)
-    return summed
+                setattr(combined, field_name, subtotal + value)
+    return combined
 
 
 class Call(NamedTuple):
@@ -88,17 +91,19 @@ class LoadClient:
     def run(self, connection: AbstractContextManager[Client]) -> None:
         """Open the connection, and send requests until the workload ends or ``stopping`` is set."""
         with connection as self.client:
-            due = monotonic()
+            next_step_at = monotonic()
             for _ in self.steps():
-                if self.pace_s:  # with jitter, or all clients would call at the same moments
-                    due = max(due + random.uniform(0.5, 1.5) * self.pace_s, monotonic())
-                    self.stopping.wait(due - monotonic())
+                if self.pace_s:
+                    # Add jitter, so that the clients do not all call at the same moment.
+                    interval_s = random.uniform(0.5, 1.5) * self.pace_s
+                    next_step_at = max(next_step_at + interval_s, monotonic())
+                    self.stopping.wait(next_step_at - monotonic())
                 if self.stopping.is_set():
                     return
 
     def read(self, keys: list[str]) -> Call:
         """Read keys in one call, whose result is a dict of the hits."""
-        call = self._timed(self._get, keys)
+        call = self._time_call(self._get, keys)
         if call.error:
             self.tally.failed_reads += 1
         else:
@@ -110,7 +115,7 @@ class LoadClient:
 
     def write(self, values: dict[str, Any], ttl_s: float | None = None) -> Call:
         """Write values in one call, whose result lists the keys that were not stored."""
-        call = self._timed(self._set, values, ttl_s)
+        call = self._time_call(self._set, values, ttl_s)
         if call.error:
             self.tally.failed_writes += 1
         else:
@@ -120,12 +125,13 @@ class LoadClient:
         return call
 
     def delete(self, key: str) -> Call:
-        call = self._timed(self.client.delete, key)
+        call = self._time_call(self.client.delete, key)
         if call.error is not None:
             self.tally.failed_writes += 1
         return call
 
-    def _timed(self, function: Callable[..., Any], *args: Any) -> Call:
+    def _time_call(self, function: Callable[..., Any], *args: Any) -> Call:
+        """Call a client method, and return its start and end times with its result or error."""
         began = monotonic()
         try:
             result = function(*args)
@@ -172,8 +178,8 @@ def running(
 def _start(worker: LoadClient, connection: AbstractContextManager[Client]) -> Future[None]:
     """Run the worker in a daemon thread.
 
-    Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
-    program would still wait for calls to a frozen cluster, and a third would print a traceback.
+    A ThreadPoolExecutor would join its threads at exit. The program would then keep waiting for a
+    frozen cluster after a second Ctrl-C, and a third Ctrl-C would print a traceback.
     """
     future: Future[None] = Future()
 

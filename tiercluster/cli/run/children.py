@@ -22,7 +22,7 @@ from tiercluster.node.workers.inbox import Inbox
 # Reporting threads wait once this many events are unread. The inbox holds twice as many, so that
 # the parent can always add events of its own.
 MAX_EVENTS = 1000
-AGAIN_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +83,20 @@ class Children:
     def report(self, event: object) -> None:
         """Queue an event for the main thread, and wait first if too many events are unread."""
         while len(self.events) >= MAX_EVENTS:
-            time.sleep(AGAIN_S)
+            time.sleep(POLL_INTERVAL_S)
         self.events.tell(event)
 
     def _read_output(self, node: str, process: subprocess.Popen[bytes]) -> None:
+        """Report each line that a child prints as an event, and finally report the child's exit."""
         assert process.stdout is not None
         with process.stdout as lines:
             for line in lines:
-                word, _, text = line.decode(errors="replace").strip().partition(" ")
-                self.report(Ready(node, text) if word == "ready" else Said(node, word, text))
+                first_word, _, rest = line.decode(errors="replace").strip().partition(" ")
+                if first_word == "ready":
+                    self.report(Ready(node, rest))
+                else:
+                    self.report(Said(node, first_word, rest))
+
         self.report(Ended(node, process.wait()))
 
 
@@ -105,7 +110,9 @@ class Lifeline:
     def __init__(self) -> None:
         self.path = Path(tempfile.mkdtemp(prefix="tiercluster-")) / "dev"
         os.mkfifo(self.path)
-        reader = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)  # or the next line would wait
+
+        # Opening a pipe for writing blocks until the pipe has a reader.
+        reader = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)
         self._writer = os.open(self.path, os.O_WRONLY)
         os.close(reader)
 
@@ -128,7 +135,7 @@ class Lifeline:
         so tells the node to stop.
         """
         while self.is_held and not is_over():
-            time.sleep(AGAIN_S)
+            time.sleep(POLL_INTERVAL_S)
         shutil.rmtree(self.path.parent, ignore_errors=True)
 
 

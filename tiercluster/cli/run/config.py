@@ -15,7 +15,7 @@ import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 import click
 
@@ -43,6 +43,8 @@ ENV_PREFIX = "TIERCLUSTER_"
 DEFAULT_ORIGIN = "default"
 MAX_FILE_BYTES = 2**20
 MACHINE_NAME_CHARS = 64  # as in Linux
+RAFT_PORT_OFFSET = 100  # from the --listen port to the default Raft port
+MAX_PORT = 65535
 # Variables of the client and of other commands, not settings of a node.
 OTHER_ENV = frozenset(
     ENV_PREFIX + name
@@ -67,11 +69,11 @@ _FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
 
 # Setting names that users understand better than the field's name.
 _RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size", "cold_dirs": "cold_dir"}
-_SIZES = ("hot", "warm", "cold")
+_TIER_NAMES = ("hot", "warm", "cold")
 # The settings in tables are for tests, and the others for operators, with these exceptions.
 _FOR_OPERATORS = frozenset(
     (
-        *(f"{tier}.size" for tier in _SIZES),
+        *(f"{tier}.size" for tier in _TIER_NAMES),
         "cold.deadline_s",
         "detector.lease_s",
         "detector.down_after_s",
@@ -122,6 +124,14 @@ class Given:
     origin: str
 
 
+class SettingRow(NamedTuple):
+    """A line in the output of `config check`."""
+
+    name: str
+    value: Any
+    origin: str
+
+
 @dataclass(frozen=True, slots=True)
 class Effective:
     """A node's settings after merging all sources, and the source of each setting by name."""
@@ -129,16 +139,20 @@ class Effective:
     settings: NodeSettings
     origins: Mapping[str, str]
 
-    def rows(self) -> list[tuple[str, Any, str]]:
+    def rows(self) -> list[SettingRow]:
         """Return the name, printable value and origin of each setting.
 
         Settings that are meant for tests are included only if the user has set them.
         """
-        return [
-            (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
-            for s in SETTINGS.values()
-            if not s.is_for_tests or self.origins[s.name] != DEFAULT_ORIGIN
-        ]
+        rows = []
+        for setting in SETTINGS.values():
+            origin = self.origins[setting.name]
+            if setting.is_for_tests and origin == DEFAULT_ORIGIN:
+                continue
+
+            value = _get_nested_field(self.settings, setting.path)
+            rows.append(SettingRow(setting.name, _to_config_value(setting, value), origin))
+        return rows
 
 
 # --- Reading one value, from any source; ValueError if it is invalid ------------------------------
@@ -151,19 +165,22 @@ def read_text(value: Any) -> str:
 
 
 def read_number(value: Any) -> float:
+    """Parse a finite, non-negative number, given as a number or as a string."""
     if isinstance(value, str):
         try:
             value = float(value)
         except ValueError:
             raise ValueError(f"{value!r} is not a number") from None
+
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(f"expected a number, got {value!r}")
-    if not 0 <= value <= sys.float_info.max:  # some integers exceed every float
+    if not 0 <= value <= sys.float_info.max:  # An integer can be too large for a float.
         raise ValueError(f"{value} is out of range: it must be 0 or more")
     return float(value)
 
 
 def read_count(value: Any) -> int:
+    """Parse a non-negative whole number."""
     number = read_number(value)
     if not number.is_integer():
         raise ValueError(f"{value} is not a whole number")
@@ -171,6 +188,7 @@ def read_count(value: Any) -> int:
 
 
 def read_flag(value: Any) -> bool:
+    """Parse a boolean, which may be written as a word such as "yes" or "off"."""
     if isinstance(value, bool):
         return value
     words = {"true": True, "1": True, "yes": True, "on": True}
@@ -218,13 +236,16 @@ def read_address_or_none(value: Any) -> str:
 
 def read_addresses(value: Any) -> str:
     """Check a comma-separated list of ``HOST:PORT`` addresses, which may be empty."""
-    return ",".join(map(read_address, read_text(value).split(","))) if value != "" else ""
+    if value == "":
+        return ""
+    return ",".join(read_address(address) for address in read_text(value).split(","))
 
 
 def read_shards(value: Any) -> str:
     """Check the number of shards: a number, ``auto``, or empty for a single plain process."""
     text = str(value)
-    if text not in ("", layout.AUTO, *map(str, range(1, layout.MAX_SHARDS + 1))):
+    valid_counts = [str(count) for count in range(1, layout.MAX_SHARDS + 1)]
+    if text not in ("", layout.AUTO, *valid_counts):
         raise ValueError(f"expected auto or a number from 1 to {layout.MAX_SHARDS}, got {value!r}")
     return text
 
@@ -267,24 +288,27 @@ def read_map(value: Any) -> str:
 
 
 def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
-    """Parse the other voters into pairs of node ID and Raft address.
+    """Parse the other Raft voters into pairs of node ID and Raft address.
 
-    The accepted forms are ``{n2 = "h:p"}``, ``["n2=h:p"]`` and ``n2=h:p,n3=h:p``.
+    The value may be a table (``{n2 = "host:port"}``), a list (``["n2=host:port"]``) or a
+    comma-separated string (``n2=host:port,n3=host:port``).
     """
+    if isinstance(value, dict):
+        return tuple((node_id, read_address(address)) for node_id, address in value.items())
+
     if isinstance(value, str):
         value = [item for item in value.split(",") if item.strip()]
-    if isinstance(value, dict):
-        return tuple((node, read_address(where)) for node, where in value.items())
     if not isinstance(value, list | tuple):
         raise ValueError(f"expected peers as ID=HOST:RAFTPORT, got {value!r}")
-    return tuple(_peer(read_text(item).strip()) for item in value)
+    return tuple(_parse_peer(read_text(item).strip()) for item in value)
 
 
-def _peer(text: str) -> tuple[str, str]:
-    node, equals, where = text.partition("=")
-    if not node or not equals or not where:
+def _parse_peer(text: str) -> tuple[str, str]:
+    """Split ``ID=HOST:RAFTPORT`` into the node ID and the address."""
+    node_id, equals_sign, address = text.partition("=")
+    if not node_id or not equals_sign or not address:
         raise ValueError(f"{text!r} is not a valid peer: expected ID=HOST:RAFTPORT")
-    return node, read_address(where)
+    return node_id, read_address(address)
 
 
 _READERS: dict[Any, Callable[[Any], Any]] = {
@@ -313,23 +337,40 @@ _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def _settings_of(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
-    hints = get_type_hints(cls)
+def _list_settings(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
+    """Yield a `Setting` for each configurable field of a dataclass, including nested ones.
+
+    ``prefix`` holds the attribute names that lead from `NodeSettings` to ``cls``.
+    """
+    field_types = get_type_hints(cls)
     for field in fields(cls):
-        path = (*prefix, field.name)
         if field.metadata == NOT_CONFIGURABLE:
             continue
-        if is_dataclass(hints[field.name]):
-            yield from _settings_of(hints[field.name], path)
-            continue
-        name = ".".join((*prefix, _RENAMED.get(field.name, field.name)))
-        read = _READ_BY_NAME.get(name) or _READ_BY_UNIT.get(field.name.rpartition("_")[2])
-        yield Setting(name, path, read or _READERS[hints[field.name]])
+
+        path = (*prefix, field.name)
+        field_type = field_types[field.name]
+        if is_dataclass(field_type):
+            yield from _list_settings(field_type, path)
+        else:
+            public_name = _RENAMED.get(field.name, field.name)
+            name = ".".join((*prefix, public_name))
+            yield Setting(name, path, _choose_reader(name, field.name, field_type))
 
 
-SETTINGS: dict[str, Setting] = {s.name: s for s in _settings_of(NodeSettings)}
+def _choose_reader(setting_name: str, field_name: str, field_type: Any) -> Callable[[Any], Any]:
+    """Choose the function that parses a setting: by its name, or else its unit, or its type."""
+    if setting_name in _READ_BY_NAME:
+        return _READ_BY_NAME[setting_name]
+
+    _, _, unit = field_name.rpartition("_")  # such as "bytes" in "capacity_bytes"
+    if unit in _READ_BY_UNIT:
+        return _READ_BY_UNIT[unit]
+    return _READERS[field_type]
+
+
+SETTINGS: dict[str, Setting] = {s.name: s for s in _list_settings(NodeSettings)}
 _BY_ENV = {s.env: s for s in SETTINGS.values()} | {
-    f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _SIZES
+    f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _TIER_NAMES
 }
 _TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
 
@@ -338,54 +379,83 @@ _TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
 
 
 def from_toml(text: str, origin: str) -> dict[str, Given]:
-    """Read the settings in a TOML file; ConfigError if it is invalid or has unknown names."""
+    """Return the unparsed settings in the TOML ``text``, which came from the file ``origin``.
+
+    Raises:
+        ConfigError: The text is not valid TOML, or contains unknown setting names.
+    """
     try:
         document = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # also numbers and nesting beyond Python's limits
+    except (ValueError, RecursionError) as error:  # Includes huge numbers and very deep nesting.
         raise ConfigError([f"{origin} is not valid TOML: {error}"]) from error
+
     given: dict[str, Given] = {}
     problems: list[str] = []
-    for name, value in _flat(document):
+    for name, value in _flatten_tables(document):
         if name in SETTINGS:
             given[name] = Given(value, origin)
         else:
-            problems.append(f"{origin}: {_unknown('setting', name, SETTINGS)}")
+            problems.append(f"{origin}: {_describe_unknown_name('setting', name, SETTINGS)}")
+
     if problems:
         raise ConfigError(problems)
     return given
 
 
-def _flat(document: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
+def _flatten_tables(document: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
+    """Yield each value in a TOML document with its dotted name, such as ``hot.size``."""
     for key, value in document.items():
-        if isinstance(value, dict) and (key in _TABLES or (value and key not in SETTINGS)):
-            yield from ((f"{key}.{inner}", v) for inner, v in value.items())
+        is_known_table = isinstance(value, dict) and key in _TABLES
+        is_unknown_table = isinstance(value, dict) and bool(value) and key not in SETTINGS
+
+        if is_known_table or is_unknown_table:
+            for inner_key, inner_value in value.items():
+                yield f"{key}.{inner_key}", inner_value
+        elif key in _TIER_NAMES:
+            yield f"{key}.size", value  # `hot = "1GiB"` is short for `hot.size = "1GiB"`.
         else:
-            yield (f"{key}.size" if key in _SIZES else key), value
+            yield key, value
 
 
 def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
-    """Read the settings in the environment; ConfigError names unknown TIERCLUSTER_ variables."""
+    """Return the unparsed settings in the environment, by setting name.
+
+    Raises:
+        ConfigError: A variable starts with TIERCLUSTER_, but is unknown.
+    """
     given: dict[str, Given] = {}
     problems: list[str] = []
-    for name, value in sorted(environ.items()):
-        if not name.startswith(ENV_PREFIX) or name in OTHER_ENV or _FOREIGN_ENV.fullmatch(name):
+    for variable, value in sorted(environ.items()):
+        has_other_purpose = variable in OTHER_ENV or _FOREIGN_ENV.fullmatch(variable)
+        if not variable.startswith(ENV_PREFIX) or has_other_purpose:
             continue
-        if name in _BY_ENV:
-            given[_BY_ENV[name].name] = Given(value, name)
+
+        if variable in _BY_ENV:
+            setting = _BY_ENV[variable]
+            given[setting.name] = Given(value, origin=variable)
         else:
-            problems.append(_unknown("environment variable", name, (*_BY_ENV, *OTHER_ENV)))
+            known_variables = (*_BY_ENV, *OTHER_ENV)
+            problems.append(
+                _describe_unknown_name("environment variable", variable, known_variables)
+            )
+
     if problems:
         raise ConfigError(problems)
     return given
 
 
-def _unknown(what: str, name: str, known: Iterable[str]) -> str:
-    names = list(known)
-    # `trip_failure` in the wrong table, or in none, also counts as a near miss.
-    misplaced = (n for n in names if n.rpartition(".")[2] == name.rpartition(".")[2])
-    close = correction(name, names) or next(misplaced, None)
-    hint = f"did you mean {close}?" if close else "`tiercluster config check` lists them"
-    return f"unknown {what} {name}: {hint}"
+def _describe_unknown_name(kind: str, name: str, known_names: Iterable[str]) -> str:
+    """Return the error message for an unknown name, and suggest a similar name if there is one."""
+    candidates = list(known_names)
+    suggestion = correction(name, candidates)
+    if not suggestion:
+        # The name may be spelled correctly, but be in the wrong TOML table.
+        bare_name = name.split(".")[-1]
+        matches = (known for known in candidates if known.split(".")[-1] == bare_name)
+        suggestion = next(matches, None)
+
+    hint = f"did you mean {suggestion}?" if suggestion else "`tiercluster config check` lists them"
+    return f"unknown {kind} {name}: {hint}"
 
 
 # --- All sources together -------------------------------------------------------------------------
@@ -406,14 +476,15 @@ def load(
     """
     given: dict[str, Given] = {}
     if file is not None:
-        given |= from_toml(_contents(file), str(file))
+        given |= from_toml(_read_config_file(file), str(file))
     given |= from_env(environ)
-    given |= {name: Given(v, _flag_name(name)) for name, v in (flags or {}).items()}
+    if flags is not None:
+        given |= {name: Given(value, _flag_name(name)) for name, value in flags.items()}
     return combine(given)
 
 
-def _contents(file: Path) -> str:
-    """Read a file of at most MAX_FILE_BYTES: a device may be endless."""
+def _read_config_file(file: Path) -> str:
+    """Read a UTF-8 file, up to MAX_FILE_BYTES because the path could be an endless device."""
     try:
         with file.open("rb") as stream:
             content = stream.read(MAX_FILE_BYTES + 1)
@@ -434,35 +505,49 @@ def _flag_name(name: str) -> str:
 
 
 def combine(given: Mapping[str, Given]) -> Effective:
-    """Parse the given values into a node's settings, and check them for conflicts."""
-    values: dict[str, Any] = {}
-    problems: list[str] = []
-    for name, item in given.items():
-        try:
-            values[name] = SETTINGS[name].read(item.value)
-        except ValueError as error:
-            problems.append(f"{name} ({item.origin}): {error}")
-    if problems:
-        raise ConfigError(problems)
+    """Parse the given values into a node's settings; raise ConfigError if they are invalid."""
+    values = _parse_values(given)
     origins = {name: given[name].origin if name in given else DEFAULT_ORIGIN for name in SETTINGS}
+
+    # Fill in the defaults that depend on this machine or on other settings.
     values.setdefault("host", machine_name())
-    if values.get("map"):
+    uses_etcd = bool(values.get("map"))
+    if uses_etcd:
         if values.get("raft"):
-            unused = (
+            problem = (
                 f"raft ({given['raft'].origin}): Raft is not used with --map: remove this setting"
             )
-            raise ConfigError([unused])
+            raise ConfigError([problem])
         values["raft"] = ""
     elif "listen" in values and "raft" not in values:
-        values["raft"] = _raft_beside(values["listen"])
+        values["raft"] = _default_raft_address(values["listen"])
         origins["raft"] = "listen + 100"
-    settings = _made(values)
-    problems = list(_conflicts(settings)) or list(layout.problems(settings))
+
+    settings = _build_settings(values)
+    problems = list(_find_conflicts(settings))
+    if not problems:
+        problems = list(layout.problems(settings))
     if problems:
         raise ConfigError(problems)
-    # All voters may share one list of peers, so it may include this node.
-    others = tuple(peer for peer in settings.peers if peer[0] != settings.id)
-    return Effective(replace(settings, peers=others), origins)
+
+    # All voters may share one list of peers, so the list may include this node.
+    peers = tuple((node, address) for node, address in settings.peers if node != settings.id)
+    return Effective(replace(settings, peers=peers), origins)
+
+
+def _parse_values(given: Mapping[str, Given]) -> dict[str, Any]:
+    """Parse each setting's value, or raise a ConfigError that lists all invalid values."""
+    values: dict[str, Any] = {}
+    problems: list[str] = []
+    for name, unparsed in given.items():
+        try:
+            values[name] = SETTINGS[name].read(unparsed.value)
+        except ValueError as error:
+            problems.append(f"{name} ({unparsed.origin}): {error}")
+
+    if problems:
+        raise ConfigError(problems)
+    return values
 
 
 def with_disk_size(effective: Effective) -> Effective:
@@ -481,80 +566,104 @@ def with_disk_size(effective: Effective) -> Effective:
     return Effective(settings, origins)
 
 
-def _raft_beside(listen: str) -> str:
+def _default_raft_address(listen: str) -> str:
+    """Return the address 100 ports above ``listen``, or 100 below if that is out of range."""
     host, port = addresses.split(listen)
-    return addresses.join(host, port + 100 if port + 100 < 65536 else port - 100)
+    if port + RAFT_PORT_OFFSET <= MAX_PORT:
+        return addresses.join(host, port + RAFT_PORT_OFFSET)
+    return addresses.join(host, port - RAFT_PORT_OFFSET)
 
 
-def _made(values: Mapping[str, Any]) -> NodeSettings:
+def _build_settings(values: Mapping[str, Any]) -> NodeSettings:
+    """Build `NodeSettings` from parsed values by setting name, or raise ConfigError."""
+    top_level_fields: dict[str, Any] = {}
+    fields_by_table: dict[str, dict[str, Any]] = {table: {} for table in sorted(_TABLES)}
+    for name, value in values.items():
+        match SETTINGS[name].path:
+            case (field_name,):
+                top_level_fields[field_name] = value
+            case (table, field_name, *_):
+                fields_by_table[table][field_name] = value
+
+    # Each table is a nested dataclass, which validates its own fields.
     settings = NodeSettings()
-    flat = {SETTINGS[n].path[0]: v for n, v in values.items() if len(SETTINGS[n].path) == 1}
     problems: list[str] = []
-    for table in sorted(_TABLES):
-        inner = {SETTINGS[n].path[1]: v for n, v in values.items() if n.startswith(f"{table}.")}
+    for table, table_fields in fields_by_table.items():
         try:
-            flat[table] = replace(getattr(settings, table), **inner)
+            top_level_fields[table] = replace(getattr(settings, table), **table_fields)
         except ValueError as error:
             problems.append(f"{table}: {error}")
+
     try:
-        settings = replace(settings, **flat)
+        settings = replace(settings, **top_level_fields)
     except ValueError as error:
         problems.append(str(error))
+
     if problems:
         raise ConfigError(problems)
     return settings
 
 
-def _conflicts(settings: NodeSettings) -> Iterable[str]:
+def _find_conflicts(settings: NodeSettings) -> Iterable[str]:
+    """Yield an error message for each way in which the settings contradict each other."""
     ports = {
         "listen": settings.listen,
         "direct": settings.direct,
         "raft": settings.raft,
         "http": settings.http,
     }
-    used: dict[str, str] = {}
-    for name, where in ports.items():
-        if where and where in used:
-            yield f"{name} and {used[where]} are both {where}"
-        used[where] = name
-    if addresses.is_wildcard(addresses.split(settings.address)[0]):
+    setting_by_address: dict[str, str] = {}
+    for name, address in ports.items():
+        if address and address in setting_by_address:
+            yield f"{name} and {setting_by_address[address]} are both {address}"
+        setting_by_address[address] = name
+
+    if addresses.is_wildcard(_host_of(settings.address)):
         yield (
             f"{settings.address} is a wildcard address, which others cannot connect to: add "
             "--advertise HOST:PORT, the name or address at which they reach this node"
         )
-    if settings.direct and not _is_beside(settings.direct, settings):
+    if settings.direct and not _shares_listen_host(settings.direct, settings):
         yield (
             f"direct {settings.direct}: clients look for this port on the host of listen "
             f"{settings.listen}: use the same host for both"
         )
     if not settings.raft and settings.has_vote:
         yield "raft: expected an address: HOST:PORT"
-    ids = [node for node, _ in settings.peers]
-    if len(set(ids)) < len(ids):
+
+    peer_ids = [node for node, _ in settings.peers]
+    if len(set(peer_ids)) < len(peer_ids):
         yield "peers lists the same node twice"
-    if len({settings.id, *ids}) > MAX_VOTERS:
+    if len({settings.id, *peer_ids}) > MAX_VOTERS:
         yield f"at most {MAX_VOTERS} nodes can vote: start the others with --join"
 
 
-def _is_beside(direct: str, settings: NodeSettings) -> bool:
+def _shares_listen_host(direct: str, settings: NodeSettings) -> bool:
     """Return whether the address for direct client connections has the same host as --listen.
 
     A wildcard host, such as 0.0.0.0, matches any host.
     """
-    host = addresses.split(direct)[0]
-    listening = addresses.split(settings.listen)[0]
-    return host == listening or addresses.is_wildcard(host) or addresses.is_wildcard(listening)
+    direct_host = _host_of(direct)
+    listen_host = _host_of(settings.listen)
+    has_wildcard = addresses.is_wildcard(direct_host) or addresses.is_wildcard(listen_host)
+    return direct_host == listen_host or has_wildcard
+
+
+def _host_of(address: str) -> str:
+    host, _ = addresses.split(address)
+    return host
 
 
 def exposed(settings: NodeSettings) -> list[str]:
     """Return the node's addresses that other machines can reach without authentication."""
     if settings.insecure or settings.credentials is not None:
         return []
-    ports = ("listen", settings.listen), ("direct", settings.direct), ("raft", settings.raft)
+
+    ports = {"listen": settings.listen, "direct": settings.direct, "raft": settings.raft}
     return [
-        f"{name} {where}"
-        for name, where in ports
-        if where and not addresses.is_loopback(addresses.split(where)[0])
+        f"{name} {address}"
+        for name, address in ports.items()
+        if address and not addresses.is_loopback(_host_of(address))
     ]
 
 
@@ -565,22 +674,23 @@ def open_to_etcd(settings: NodeSettings) -> list[str]:
     if settings.map_secrets is not None and load_secrets(settings.map_secrets).tls is not None:
         return []
     endpoints = EtcdPlace.parse(settings.map).endpoints
-    return [where for where in endpoints if not addresses.is_loopback(addresses.split(where)[0])]
+    return [address for address in endpoints if not addresses.is_loopback(_host_of(address))]
 
 
-def _field(value: Any, path: tuple[str, ...]) -> Any:
+def _get_nested_field(value: Any, path: tuple[str, ...]) -> Any:
     for name in path:
         value = getattr(value, name)
     return value
 
 
-def _written(setting: Setting, value: Any) -> Any:
+def _to_config_value(setting: Setting, value: Any) -> Any:
+    """Convert a parsed value back to the form in which a user would write it."""
     if setting.read is read_size:
         return exact_size(value)
     if setting.read is read_paths:
-        return list(map(str, value))
+        return [str(path) for path in value]
     if setting.read is read_peers:
-        return [f"{node}={where}" for node, where in value]
+        return [f"{node}={address}" for node, address in value]
     return str(value) if isinstance(value, Path) else value
 
 
@@ -613,16 +723,20 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
       TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
     """
     credentials = invocation_of(ctx).credentials
-    variable = credentials_in(os.environ)
-    is_flag = credentials != (read_path(variable) if variable else None)
-    effective = load_or_stop(file, {"credentials": credentials} if is_flag else {})
+    env_value = credentials_in(os.environ)
+    env_credentials = read_path(env_value) if env_value else None
+    # Credentials that differ from those in the environment must have come from the flag.
+    flags = {"credentials": credentials} if credentials != env_credentials else {}
+    effective = load_or_stop(file, flags)
     rows = with_disk_size(effective).rows()
     if as_json:
         print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})
     else:
-        print_table(("setting", "value", "origin"), [(n, _shown(v), o) for n, v, o in rows])
-    for where in exposed(effective.settings):
-        print_note(f"note: {where} is open to the network: start will require credentials")
+        cells = [(row.name, _format_cell(row.value), row.origin) for row in rows]
+        print_table(("setting", "value", "origin"), cells)
+
+    for address in exposed(effective.settings):
+        print_note(f"note: {address} is open to the network: start will require credentials")
 
 
 def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:
@@ -638,7 +752,8 @@ def machine_name() -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:MACHINE_NAME_CHARS]
 
 
-def _shown(value: object) -> str:
+def _format_cell(value: object) -> str:
+    """Format a setting's value for the table of `config check`."""
     if isinstance(value, list):
         return ", ".join(value)
     if isinstance(value, bool):

@@ -8,7 +8,6 @@ killed.
 from __future__ import annotations
 
 import json
-import math
 import os
 import shlex
 import shutil
@@ -16,7 +15,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -81,8 +79,11 @@ class NodePlan:
     @property
     def domains(self) -> str:
         """The node's simulated host and zone as text, such as ``host=h1 zone=z1 ``, if any."""
-        flags = pairwise(self.arguments)
-        return "".join(f"{a[2:]}={b} " for a, b in flags if a in ("--host", "--zone"))
+        return "".join(
+            f"{flag.removeprefix('--')}={value} "
+            for flag, value in pairwise(self.arguments)
+            if flag in ("--host", "--zone")
+        )
 
     @property
     def command(self) -> str:
@@ -136,7 +137,7 @@ class Nodes(Children):
                 case Ready(node):
                     waiting.pop(node, None)
                 case Ended(node, code):
-                    log = next(p.log for p in cluster if p.id == node)
+                    log = next(plan.log for plan in cluster if plan.id == node)
                     raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {_last_line(log)}")
                 case StopRequested():
                     return False
@@ -182,18 +183,29 @@ class Nodes(Children):
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
+
+        # Nodes that the user has restarted by hand read from named pipes instead.
         self.note_restarted()
-        lifelines, self.lifelines = self.lifelines, {}
+        lifelines = self.lifelines
+        self.lifelines = {}
         for lifeline in lifelines.values():
             lifeline.cut()
+
         deadline = None if has_no_deadline else awake_time() + STOP_S
-        late = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
+        killed = [
+            node for node, process in self.running.items() if not _wait_or_kill(process, deadline)
+        ]
+
+        def should_stop_waiting() -> bool:
+            return self.is_hurried or (deadline is not None and awake_time() > deadline)
+
         for lifeline in lifelines.values():
-            lifeline.remove(lambda: self.is_hurried or awake_time() > (deadline or math.inf))
-        return late
+            lifeline.remove(should_stop_waiting)
+        return killed
 
 
-def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
+def _wait_or_kill(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
+    """Wait for a process to exit, and kill it at the deadline. Return False if it was killed."""
     try:
         process.wait(None if deadline is None else max(0.0, deadline - awake_time()))
     except subprocess.TimeoutExpired:
@@ -205,11 +217,15 @@ def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
 
 def _last_line(log: Path) -> str:
     """Return the last non-blank line of a node's log; empty if there is none."""
-    last = deque(filter(None, map(str.strip, _lines(log))), maxlen=1)
-    return "".join(last)
+    last_line = ""
+    for line in _read_lines(log):
+        if line.strip():
+            last_line = line.strip()
+    return last_line
 
 
-def _lines(log: Path, start: int = 0) -> Iterator[str]:
+def _read_lines(log: Path, start: int = 0) -> Iterator[str]:
+    """Yield the lines of a log from the byte offset ``start``, ignoring read errors."""
     with suppress(OSError), log.open("rb") as stream:
         stream.seek(start)
         while line := stream.readline(MAX_LINE_BYTES):
@@ -233,12 +249,16 @@ class Layout:
     zones: int = 0
     kept_voters: int = 0
 
-    def flags(self, i: int) -> list[str]:
+    def flags(self, node_index: int) -> list[str]:
+        """Return the --host and --zone arguments for a node, if hosts are simulated."""
         if not self.hosts:
             return []
-        host = i % self.hosts
-        zone = ["--zone", f"z{host % self.zones + 1}"] if self.zones else []
-        return ["--host", f"h{host + 1}", *zone]
+
+        host_index = node_index % self.hosts
+        flags = ["--host", f"h{host_index + 1}"]
+        if self.zones:
+            flags += ["--zone", f"z{host_index % self.zones + 1}"]
+        return flags
 
     def voters(self, nodes: int) -> int:
         """Return how many nodes vote. With three or more hosts, each voter has its own host."""
@@ -266,7 +286,8 @@ def plans(
     """
     voters = range(layout.voters(nodes))
     return tuple(
-        _plan(i, i in voters, voters, port, data, (*layout.flags(i), *extra)) for i in range(nodes)
+        _plan_node(index, voters, port, data, extra=(*layout.flags(index), *extra))
+        for index in range(nodes)
     )
 
 
@@ -276,8 +297,10 @@ def port_offsets(nodes: int, has_shards: bool = False) -> list[int]:
     return [offset + i for offset in OFFSETS for i in range(width)]
 
 
-def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
-    layout = Layout(hosts or (nodes if zones else 0), zones or 0)
+def _choose_layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
+    """Validate --hosts and --zones. With --zones alone, each node gets a host of its own."""
+    default_hosts = nodes if zones else 0
+    layout = Layout(hosts=hosts or default_hosts, zones=zones or 0)
     if layout.hosts > nodes:
         raise Stop(Code.USAGE, f"{hosts} hosts require at least as many nodes: add --nodes {hosts}")
     if layout.zones > layout.hosts:
@@ -288,29 +311,37 @@ def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
     return layout
 
 
-def _kept_voters(data: Path | None) -> int:
+def _count_previous_voters(data: Path | None) -> int:
+    """Return the number of voters in an earlier run with this data directory, or 0 if unknown."""
+    if data is None:
+        return 0
+
     try:
-        peers = groups.peers_of(data / "n1", 0) if data else None
-    except JournalError:  # the node says what is wrong
+        peers = groups.peers_of(data / "n1", 0)
+    except JournalError:  # The node will report the problem when it starts.
         return 0
     return 0 if peers is None else 1 + len(peers)
 
 
-def _keep_sizes(plan: NodePlan) -> None:
-    """Save the chosen tier sizes for the next run, where the defaults could evict values."""
-    flags = dict(pairwise(plan.arguments))
-    if sizes := {tier: flags[f"--{tier}"] for tier in Tier if f"--{tier}" in flags}:
-        lines = (f'{tier} = "{size}"\n'.encode() for tier, size in sizes.items())
-        named = ", ".join(map(" ".join, sizes.items()))
-        try:
-            replace_file(plan.data.parent / SIZES, *lines)
-        except OSError as error:
-            print_note(f"cannot write {SIZES} ({error.strerror}); the next run needs: {named}")
-        else:
-            print_note(f"sizes, kept for the next run: {named}")
+def _save_sizes(plan: NodePlan) -> None:
+    """Save the chosen tier sizes, so that the next run does not shrink them to the defaults."""
+    value_by_flag = dict(pairwise(plan.arguments))
+    sizes = {tier: value_by_flag[f"--{tier}"] for tier in Tier if f"--{tier}" in value_by_flag}
+    if not sizes:
+        return
+
+    toml_lines = [f'{tier} = "{size}"\n'.encode() for tier, size in sizes.items()]
+    summary = ", ".join(f"{tier} {size}" for tier, size in sizes.items())
+    try:
+        replace_file(plan.data.parent / SIZES, *toml_lines)
+    except OSError as error:
+        print_note(f"cannot write {SIZES} ({error.strerror}); the next run needs: {summary}")
+    else:
+        print_note(f"sizes, kept for the next run: {summary}")
 
 
-def _kept_sizes(data: Path) -> dict[str, str]:
+def _load_saved_sizes(data: Path) -> dict[str, str]:
+    """Return the tier sizes that an earlier run saved in the data directory, by setting name."""
     try:
         return _chosen_sizes(load(data / SIZES, {})) if (data / SIZES).exists() else {}
     except ConfigError as error:
@@ -318,27 +349,38 @@ def _kept_sizes(data: Path) -> dict[str, str]:
 
 
 def _chosen_sizes(effective: Effective) -> dict[str, str]:
-    chosen = ((name, value) for name, value, origin in effective.rows() if origin != DEFAULT_ORIGIN)
-    return {name: str(value) for name, value in chosen if name.endswith(".size")}
+    """Return the tier sizes that the user has set explicitly, by setting name."""
+    return {
+        row.name: str(row.value)
+        for row in effective.rows()
+        if row.origin != DEFAULT_ORIGIN and row.name.endswith(".size")
+    }
 
 
-def _plan(
-    i: int, votes: bool, voters: range, port: int, data: Path, extra: Sequence[str]
-) -> NodePlan:
-    node = f"n{i + 1}"
-    step = SHARD_PORTS if "--shards" in extra else 1
-    listen, http = (f"{HOST}:{port + offset + step * i}" for offset in (0, HTTP_OFFSET))
-    arguments = ["--id", node, "--listen", listen, "--http", http]
-    arguments += ["--data", str(data / node)]
-    if votes:
-        arguments += ["--raft", f"{HOST}:{port + RAFT_OFFSET + step * i}"]
-        for other in voters:
-            if other != i:
-                raft = port + RAFT_OFFSET + step * other
-                arguments += ["--peer", f"n{other + 1}={HOST}:{raft}"]
+def _plan_node(index: int, voters: range, port: int, data: Path, extra: Sequence[str]) -> NodePlan:
+    """Work out the name, addresses and `tiercluster start` arguments of one node.
+
+    ``voters`` holds the indexes of the Raft voters, and ``port`` is the first node's client port.
+    """
+    ports_per_node = SHARD_PORTS if "--shards" in extra else 1
+
+    def address_of(node_index: int, offset: int = 0) -> str:
+        return f"{HOST}:{port + offset + ports_per_node * node_index}"
+
+    node = f"n{index + 1}"
+    listen = address_of(index)
+    http = address_of(index, HTTP_OFFSET)
+    arguments = ["--id", node, "--listen", listen, "--http", http, "--data", str(data / node)]
+
+    if index in voters:
+        arguments += ["--raft", address_of(index, RAFT_OFFSET)]
+        for peer in voters:
+            if peer != index:
+                arguments += ["--peer", f"n{peer + 1}={address_of(peer, RAFT_OFFSET)}"]
     else:
-        arguments += ["--join", f"{HOST}:{port}"]
-    return NodePlan(node, listen, http, data / node, (*arguments, UNTIL_EOF, *extra))
+        arguments += ["--join", address_of(0)]
+
+    return NodePlan(node, listen, http, data / node, arguments=(*arguments, UNTIL_EOF, *extra))
 
 
 @click.command()
@@ -421,32 +463,39 @@ def dev(
     """
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
-    if (credentials := invocation_of(ctx).credentials) is not None:
+    credentials = invocation_of(ctx).credentials
+    if credentials is not None:
         given["credentials"] = str(credentials)
+
     if shards is not None:
-        if nodes > (most := MAX_NODES // SHARD_PORTS):
-            raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
+        max_nodes = MAX_NODES // SHARD_PORTS
+        if nodes > max_nodes:
+            raise Stop(Code.USAGE, f"--shards leaves ports for at most {max_nodes} nodes")
         given["shards"] = str(shards)
         hosts = hosts or nodes
     elif data is not None and any(data.glob("n*/shards/[1-9]")):
-        # They would run until their keys have moved, at the ports of the next nodes.
+        # The old shards would run until their keys have moved, on the ports of other nodes.
         raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
+
     # Report invalid settings once, before any node starts.
     file = os.environ.get("TIERCLUSTER_CONFIG")  # which the nodes inherit
     effective = load_or_stop(read_path(file) if file else None, given | {"listen": DEFAULT_CLUSTER})
-    if (credentials := effective.settings.credentials) is not None:
-        given["credentials"] = str(credentials.absolute())
-    layout = replace(_layout(nodes, hosts, zones), kept_voters=_kept_voters(data))
+    if effective.settings.credentials is not None:
+        given["credentials"] = str(effective.settings.credentials.absolute())
+    layout = replace(_choose_layout(nodes, hosts, zones), kept_voters=_count_previous_voters(data))
     if not port and layout.kept_voters > 1:  # each voter remembers the others' addresses
         raise Stop(
             Code.USAGE, f"the cluster in {data} cannot change ports: use the port of its first run"
         )
-    port = port or ctx.with_resource(reserved_ports(port_offsets(nodes, shards is not None)))
+    if port == 0:
+        offsets = port_offsets(nodes, has_shards=shards is not None)
+        port = ctx.with_resource(reserved_ports(offsets))
     if data is not None:
-        given |= _kept_sizes(data) | _chosen_sizes(effective)
+        given |= _load_saved_sizes(data) | _chosen_sizes(effective)
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
+
     directory = data or Path(tempfile.mkdtemp(prefix="tiercluster-dev-"))
     try:
         cluster = plans(nodes, port, directory.resolve(), extra, layout)
@@ -464,22 +513,25 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
     """
     _check_ports(cluster)
     for plan in cluster:
-        with suppress(OSError):  # the node reports what is wrong with its directory
-            disk_size.record(NodeSettings(data=plan.data))  # small, whatever space is free
+        # Record the small default size, so that the node does not size itself by the free space.
+        with suppress(OSError):  # The node itself reports an unusable directory.
+            disk_size.record(NodeSettings(data=plan.data))
+
     nodes = Nodes()
-    previous = {s: signal.getsignal(s) for s in (signal.SIGTERM, signal.SIGINT)}
-    for number in previous:
+    stop_signals = (signal.SIGTERM, signal.SIGINT)
+    previous_handlers = {number: signal.getsignal(number) for number in stop_signals}
+    for number in stop_signals:
         signal.signal(number, lambda *_: nodes.events.tell(StopRequested()))
     try:
         with nodes.events.woken_by_signals():
             _run_until_stopped(nodes, cluster, is_kept)
     finally:
-        for number in previous:
+        for number in stop_signals:  # From now on, a signal cuts the shutdown short.
             signal.signal(number, lambda *_: nodes.terminate())
         print_note("stopping; a second ctrl-c discards unsaved entries" if is_kept else "stopping")
         for node in nodes.stop_all(has_no_deadline=is_kept):
             print_note(f"{node} did not stop in time and was killed")
-        for number, handler in previous.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
     if is_kept:
         for line in what_is_kept(cluster, nodes):
@@ -489,38 +541,60 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
 
 def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     """Describe what the stopped nodes have saved, judging by their exit codes and logs."""
-    problems = []
-    entries = 0
-    is_counted = True
-    unknown = [
+    saved = _summarize_saves(cluster, nodes)
+    directory = cluster[0].data.parent
+    restart_notes = [
         f"{node} was started again by hand; its own log says what it has saved"
         for node in sorted(nodes.restarted)
     ]
-    for plan in [plan for plan in cluster if plan.id not in nodes.restarted]:
-        code = nodes.running[plan.id].returncode
-        members = _saved(plan, nodes) if code == 0 else {}
-        if code == -END_OF_INPUT:
-            members = {plan.id: NOT_OPENED}
-        if not members:
-            problems.append(f"{plan.id} {how_it_ended(code)} and saved nothing")
-        for member, saved in members.items():
-            entries += saved.get("entries", 0)
-            if saved is NOT_OPENED:
-                is_counted = False
-            if not saved:
-                problems.append(f"{member} saved nothing")
-            elif saved["lost"]:
-                problems.append(f"{member} could not save {saved['lost']:,} entries")
-    if problems:
-        rest = [f"{entries:,} entries were saved, replicas included"] if entries else []
-        return [*problems, *unknown, *rest, "values that no other node saved are lost"]
-    if unknown:
-        return [*unknown, f"what the nodes have saved is in {cluster[0].data.parent}"]
-    count = f": {entries:,} entries, replicas included," if is_counted else ""
-    return [f"data is kept{count} in {cluster[0].data.parent}"]
+
+    if saved.problems:
+        lines = [*saved.problems, *restart_notes]
+        if saved.entries:
+            lines.append(f"{saved.entries:,} entries were saved, replicas included")
+        return [*lines, "values that no other node saved are lost"]
+    if restart_notes:
+        return [*restart_notes, f"what the nodes have saved is in {directory}"]
+
+    count = f": {saved.entries:,} entries, replicas included," if saved.is_count_complete else ""
+    return [f"data is kept{count} in {directory}"]
 
 
-def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
+@dataclass(slots=True)
+class _SaveSummary:
+    """What the nodes saved at shutdown. A node that never opened its disk reports no count."""
+
+    entries: int = 0
+    is_count_complete: bool = True
+    problems: list[str] = field(default_factory=list)
+
+
+def _summarize_saves(cluster: Sequence[NodePlan], nodes: Nodes) -> _SaveSummary:
+    """Add up what the nodes saved at shutdown, except for nodes that the user restarted."""
+    summary = _SaveSummary()
+    for plan in cluster:
+        if plan.id in nodes.restarted:
+            continue
+
+        exit_code = nodes.running[plan.id].returncode
+        reports = _read_save_reports(plan, nodes) if exit_code == 0 else {}
+        if exit_code == -END_OF_INPUT:  # The node was stopped before it had opened its disk.
+            reports = {plan.id: NOT_OPENED}
+        if not reports:
+            summary.problems.append(f"{plan.id} {how_it_ended(exit_code)} and saved nothing")
+
+        for member, report in reports.items():
+            summary.entries += report.get("entries", 0)
+            if report is NOT_OPENED:
+                summary.is_count_complete = False
+            elif not report:
+                summary.problems.append(f"{member} saved nothing")
+            elif report["lost"]:
+                summary.problems.append(f"{member} could not save {report['lost']:,} entries")
+    return summary
+
+
+def _read_save_reports(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
     """Read from a node's log what each of its shards has saved at the end of this run.
 
     Returns:
@@ -530,7 +604,7 @@ def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
     """
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()
-    for facts in _events(_lines(plan.log, nodes.logged_before[plan.id])):
+    for facts in _parse_log_events(_read_lines(plan.log, nodes.logged_before[plan.id])):
         member = facts.get("shard", plan.id)
         match facts.get("event"):
             case "saved":
@@ -546,31 +620,37 @@ def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
     return {member: facts for member, facts in saved.items() if member not in removed}
 
 
-def _events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
+def _parse_log_events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
+    """Yield the JSON objects among the lines of a log, and skip all other lines."""
     for line in lines:
         with suppress(ValueError):
-            if isinstance(facts := json.loads(line), dict):
-                yield facts
+            event = json.loads(line)
+            if isinstance(event, dict):
+                yield event
 
 
 def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool) -> None:
+    """Start the nodes, tell the user once they are serving, and watch them until a stop."""
     for plan in cluster:
         pid = nodes.start(plan)
-        where = f"listen={plan.listen} http={plan.http}"
-        print_note(f"{plan.id} pid={pid} {plan.domains}{where} log={plan.log}")
-    if nodes.wait_until_ready(cluster, READY_S):
-        if is_kept:
-            _keep_sizes(cluster[0])
-        click.echo(_ready_line(cluster))
-        sys.stdout.flush()
-        print_note(f"dashboard: http://{cluster[0].http}/")
-        print_note(
-            "data is saved on exit" if is_kept else "data is temporary and is removed on exit"
-        )
-        print_note(
-            f"ctrl-c stops the cluster; in another terminal, try {_next_command(cluster[0].listen)}"
-        )
-        _watch(nodes, cluster)
+        addresses = f"listen={plan.listen} http={plan.http}"
+        print_note(f"{plan.id} pid={pid} {plan.domains}{addresses} log={plan.log}")
+    if not nodes.wait_until_ready(cluster, READY_S):
+        return
+
+    first_node = cluster[0]
+    if is_kept:
+        _save_sizes(first_node)
+
+    click.echo(_ready_line(cluster))
+    sys.stdout.flush()
+    print_note(f"dashboard: http://{first_node.http}/")
+    print_note("data is saved on exit" if is_kept else "data is temporary and is removed on exit")
+    print_note(
+        f"ctrl-c stops the cluster; in another terminal, try {_next_command(first_node.listen)}"
+    )
+
+    _watch(nodes, cluster)
 
 
 def _next_command(listen: str) -> str:
@@ -586,6 +666,7 @@ def _ready_line(cluster: Sequence[NodePlan]) -> str:
 
 
 def _check_ports(cluster: Sequence[NodePlan]) -> None:
+    """End the command with an error if a node's client port or HTTP port is unavailable."""
     for plan in cluster:
         for where in (plan.listen, plan.http):
             problem = port_problem(where)
@@ -594,26 +675,37 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
+    """Report each node that exits, until a signal arrives or no node is left.
+
+    Raises:
+        Stop: All nodes have exited, and the last one failed.
+    """
     alive = {plan.id: plan for plan in cluster}
-    has_failed = False
+    last_exit_failed = False
     while nodes.running_again or alive:
         nodes.note_restarted()
-        match nodes.events.receive(WATCH_S if nodes.lifelines else None):
+        # Nodes that the user restarts by hand send no events, so they have to be polled.
+        timeout_s = WATCH_S if nodes.lifelines else None
+        match nodes.events.receive(timeout_s):
             case Ended(node, code):
                 plan = alive.pop(node)
-                has_failed = code != 0
-                if not has_failed and any(
-                    s.get("with_cluster") for s in _saved(plan, nodes).values()
-                ):
-                    continue  # `tiercluster stop`
-                _report_end(nodes, plan, code, is_last=not alive and not nodes.running_again)
+                last_exit_failed = code != 0
+                if last_exit_failed or not _was_stopped_with_cluster(plan, nodes):
+                    is_last = not alive and not nodes.running_again
+                    _report_exit(nodes, plan, code, is_last=is_last)
             case StopRequested():
                 return
-    if has_failed:
+
+    if last_exit_failed:
         raise Stop(Code.FAILED, "all nodes have exited: run `tiercluster dev` again")
 
 
-def _report_end(nodes: Nodes, plan: NodePlan, code: int, *, is_last: bool) -> None:
+def _was_stopped_with_cluster(plan: NodePlan, nodes: Nodes) -> bool:
+    """Return whether the node's log shows that `tiercluster stop` ended it."""
+    return any(report.get("with_cluster") for report in _read_save_reports(plan, nodes).values())
+
+
+def _report_exit(nodes: Nodes, plan: NodePlan, code: int, *, is_last: bool) -> None:
     others = "" if is_last else "; the others keep running"
     print_note(f"{plan.id} {how_it_ended(code)}{others}. Its log: {plan.log}")
     if not is_last:

@@ -1,7 +1,8 @@
-"""The size of a node's cold tier, if no setting gives one: as at its last start, or by free space.
+"""Chooses the size of a node's cold (disk) tier when the user has not configured one.
 
-The free space of a full node is what its own values have left, so measuring again would evict them.
-The data directory records the size for each disk, so that a disk that is added brings more room.
+The first start derives the size from the free disk space, and later starts reuse that size.
+Measuring again would not count the space that the node's own values occupy, and so would evict
+them. The size is recorded per disk, so that adding a disk adds capacity.
 """
 
 from __future__ import annotations
@@ -39,10 +40,14 @@ def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
         The settings with that size, and the origin of the size: LAST_START or FREE_SPACE.
     """
     disks = _disks(settings)
-    recorded = _recorded(settings.data, len(disks))
-    total_bytes = (recorded or _by_free_space(disks)) * len(disks)
-    cold = replace(settings.cold, capacity_bytes=total_bytes)
-    return replace(settings, cold=cold), LAST_START if recorded else FREE_SPACE
+    bytes_per_disk = _read_recorded_size(settings.data, len(disks))
+    origin = LAST_START
+    if not bytes_per_disk:
+        bytes_per_disk = _size_from_free_space(disks)
+        origin = FREE_SPACE
+
+    cold = replace(settings.cold, capacity_bytes=bytes_per_disk * len(disks))
+    return replace(settings, cold=cold), origin
 
 
 def default_weight(settings: NodeSettings) -> float:
@@ -53,11 +58,17 @@ def default_weight(settings: NodeSettings) -> float:
 def log_choice(settings: NodeSettings, origin: str) -> None:
     """Log the size of the cold tier, if it was chosen automatically."""
     size_bytes = settings.cold.capacity_bytes
-    said = {"size": short_size(size_bytes), "by": origin, "remedy": "--cold sets another size"}
+    log_fields = {
+        "size": short_size(size_bytes),
+        "by": origin,
+        "remedy": "--cold sets another size",
+    }
     if origin == FREE_SPACE and size_bytes == MIN_DISK_BYTES * len(_disks(settings)):
-        log.warning("cold_size_chosen", note="the minimum, because little space is free", **said)
+        log.warning(
+            "cold_size_chosen", note="the minimum, because little space is free", **log_fields
+        )
     elif origin in (FREE_SPACE, LAST_START):
-        log.info("cold_size_chosen", **said)
+        log.info("cold_size_chosen", **log_fields)
 
 
 def record(settings: NodeSettings) -> None:
@@ -66,14 +77,14 @@ def record(settings: NodeSettings) -> None:
     Raises:
         OSError: The data directory is unusable, or another node is using it.
     """
-    disks = len(_disks(settings))
-    each_bytes = settings.cold.capacity_bytes // disks
-    if _recorded(settings.data, disks) == each_bytes:
+    disk_count = len(_disks(settings))
+    bytes_per_disk = settings.cold.capacity_bytes // disk_count
+    if _read_recorded_size(settings.data, disk_count) == bytes_per_disk:
         return
     check_formats(settings.data)
     lock = lock_directory(settings.data)
     try:
-        replace_file(settings.data / RECORD, b"%d\n" % each_bytes)
+        replace_file(settings.data / RECORD, b"%d\n" % bytes_per_disk)
     finally:
         os.close(lock)
 
@@ -82,27 +93,30 @@ def _disks(settings: NodeSettings) -> tuple[Path, ...]:
     return settings.cold_dirs or (settings.cold_directory,)
 
 
-def _recorded(data: Path, disks: int) -> int:
+def _read_recorded_size(data: Path, disks: int) -> int:
     """Return the bytes per disk that the last start has saved; 0 if missing or damaged."""
     with suppress(OSError, ValueError), (data / RECORD).open("rb") as file:
-        each_bytes = int(file.read(MAX_RECORD_BYTES))
-        check_tier_size(each_bytes * disks)
-        return each_bytes
+        bytes_per_disk = int(file.read(MAX_RECORD_BYTES))
+        check_tier_size(bytes_per_disk * disks)
+        return bytes_per_disk
     return 0
 
 
-def _by_free_space(disks: tuple[Path, ...]) -> int:
+def _size_from_free_space(disks: tuple[Path, ...]) -> int:
     """Choose the cold tier's bytes per disk from the free space.
 
     All disks get the same size, so the disk with the least space decides. Directories on the same
     file system divide its space, and a failed disk is ignored.
     """
     free_bytes = dict[int, int]()
-    sharers = Counter[int]()
+    directory_counts = Counter[int]()
     for disk in disks:
         with suppress(OSError):
-            existing = next(p for p in (disk, *disk.absolute().parents) if p.exists())
+            # The directory may not have been created yet, so use its nearest existing parent.
+            existing = next(path for path in (disk, *disk.absolute().parents) if path.exists())
             device = existing.stat().st_dev
             free_bytes[device] = shutil.disk_usage(existing).free
-            sharers[device] += 1
-    return default_disk_bytes(min((free_bytes[d] // sharers[d] for d in sharers), default=0))
+            directory_counts[device] += 1
+
+    free_per_directory = [free_bytes[device] // count for device, count in directory_counts.items()]
+    return default_disk_bytes(min(free_per_directory, default=0))

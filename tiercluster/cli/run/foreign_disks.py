@@ -24,36 +24,53 @@ def foreign_disks(settings: NodeSettings, layout: Layout | None) -> list[str]:
 
     A disk may hang, so this waits at most LOOK_S seconds, and returns what was found by then.
     """
-    found: list[str] = []
-    look = threading.Thread(target=found.extend, args=(_find(settings, layout),), daemon=True)
-    look.start()
-    look.join(LOOK_S)
-    return list(found)
+    problems: list[str] = []
+
+    def collect_problems() -> None:
+        for problem in _check_disks(settings, layout):
+            problems.append(problem)
+
+    thread = threading.Thread(target=collect_problems, daemon=True)
+    thread.start()
+    thread.join(LOOK_S)
+    return list(problems)  # A copy, because the thread may still be running.
 
 
-def _find(settings: NodeSettings, layout: Layout | None) -> Iterator[str]:
+def _check_disks(settings: NodeSettings, layout: Layout | None) -> Iterator[str]:
+    """Yield an error message for each shard whose disk seems to be the wrong one.
+
+    ``layout`` describes the machine's shards and disks. It is None for a plain, single node.
+    """
     nodes = layout.nodes if layout else {0: settings}
     for number, node in nodes.items():
         try:
-            if check_member(node.cold_directory, node.id) and layout and not layout.before.disks:
+            has_store = check_member(node.cold_directory, node.id)
+            if layout is None:
+                continue
+
+            previous_disks = layout.before.disks
+            if has_store and not previous_disks:
                 _check_data_disk(node, layout.settings)
-            if layout and layout.before.disks.get(number, "") in map(str, node.cold_dirs):
+
+            current_disks = [str(disk) for disk in node.cold_dirs]
+            if previous_disks.get(number) in current_disks:
                 _check_not_swapped(node, layout)
         except ForeignDisk as error:
             yield str(error)
-        except OSError:  # the node reports a failed disk, and runs without it
+        except OSError:  # The node itself reports a failed disk, and runs without it.
             continue
 
 
 def _check_data_disk(node: NodeSettings, machine: NodeSettings) -> None:
-    """Check a store that has outlived its machine's data directory.
+    """Look for an unmounted disk, when a shard has stored values but the data directory is new.
 
     Raises:
-        ForeignDisk: That directory belongs on another of the cold disks, which may be missing.
-            Starting would found a second cluster there, and empty this store.
+        ForeignDisk: The data directory is on another cold disk, which may not be mounted.
+            Starting would create a second cluster there, and discard the shard's values.
     """
     for disk in machine.cold_dirs:
-        if disk not in node.cold_dirs and machine.data.absolute().is_relative_to(disk.absolute()):
+        holds_data_directory = machine.data.absolute().is_relative_to(disk.absolute())
+        if holds_data_directory and disk not in node.cold_dirs:
             raise ForeignDisk(
                 f"{node.cold_directory} holds values, but {machine.data} is new: check that {disk} "
                 f"is mounted, or empty {node.cold_directory} to start anew"
@@ -70,12 +87,16 @@ def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:
     """
     if node.cold_directory.exists():
         return
-    disk = node.cold_directory.parent
+
     members = examine(layout.settings.data).saved.map.present
-    elsewhere = {member.id: member.host != node.host for member in members}
-    elsewhere |= {shard.id: shard.cold_dirs != node.cold_dirs for shard in layout.nodes.values()}
+    uses_other_disk = {member.id: member.host != node.host for member in members}
+    for shard in layout.nodes.values():
+        uses_other_disk[shard.id] = shard.cold_dirs != node.cold_dirs
+
+    # Each store is a directory that is named after its member.
+    disk = node.cold_directory.parent
     for name in sorted(os.listdir(disk)):
-        if elsewhere.get(name) and (disk / name / MEMBER).exists():
+        if uses_other_disk.get(name) and (disk / name / MEMBER).exists():
             raise ForeignDisk(
                 f"{disk} holds the values of {name}, and no longer those of {node.id}: check which "
                 f"disk is mounted there, or create {node.cold_directory} to start without them"

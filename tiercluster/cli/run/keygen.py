@@ -1,4 +1,4 @@
-"""`tiercluster keygen`: the keys of a cluster, its nodes, its operator and its clients.
+"""`tiercluster keygen`: creates and rotates the key pairs of a cluster, its nodes and its clients.
 
 For a rotation, each folder of keys may have two subfolders with files of the same names:
 
@@ -60,7 +60,7 @@ FINISH = "finish"
 STEPS = (START, SWITCH, FINISH)
 HMAC_KEY = "hmac_key"  # the file with the secret for pickles; no node gets it
 DEFAULT_NODES = ("n1", "n2", "n3")
-_DONE = {
+_STEP_DESCRIPTIONS = {
     START: "created the next",
     SWITCH: "switched",
     FINISH: "removed the old",
@@ -178,9 +178,11 @@ def keygen(
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
     if export is not None and _are_nested(out, export):
         raise click.UsageError("--export needs a directory of its own, apart from --out")
+
     if (read or write) and (step or not clients):
         raise click.UsageError("--read and --write need --client NAME, and no --rotate")
-    if (token or no_pickles) and (step or len(clients) != 1 or not token):
+    can_print_token = token and len(clients) == 1 and not step
+    if (token or no_pickles) and not can_print_token:
         raise click.UsageError(
             "to print a token, pass --token and one --client NAME, and no --rotate"
         )
@@ -188,11 +190,12 @@ def keygen(
         rights = Rights(read, write) if read or write else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+
     try:
         if step is None:
-            made, kept = _create(out, nodes, clients, rights)
-            text = _token(out, clients[0], has_hmac_key=not no_pickles) if token else ""
-            _report(out, made, kept, text, as_json)
+            made, kept = _create_missing_keys(out, nodes, clients, rights)
+            text = _encode_token(out, clients[0], has_hmac_key=not no_pickles) if token else ""
+            _print_created_keys(out, made, kept, text, as_json)
         else:
             _rotate(out, nodes, clients, step, as_json)
         if export is not None:
@@ -202,11 +205,12 @@ def keygen(
 
 
 def _are_nested(*paths: Path) -> bool:
-    real = list(map(os.path.realpath, paths))
-    return os.path.commonpath(real) in real
+    """Return whether one of the paths contains the others, after resolving symbolic links."""
+    real_paths = [os.path.realpath(path) for path in paths]
+    return os.path.commonpath(real_paths) in real_paths
 
 
-def _create(
+def _create_missing_keys(
     out: Path,
     nodes: tuple[str, ...],
     clients: tuple[str, ...],
@@ -218,45 +222,56 @@ def _create(
         The paths, without suffix, of the new key pairs and of the existing key pairs.
     """
     is_new = not any(key_files(out, folder) for folder in key_folders(out))
-    ids = nodes or (DEFAULT_NODES if is_new else ())
+    if is_new and not nodes:
+        nodes = DEFAULT_NODES
     wanted = [
         SERVER,
         CLIENT,
-        *(f"{NODES}/{node}" for node in ids),
+        *(f"{NODES}/{node}" for node in nodes),
         *(f"{CLIENTS}/{name}/{CLIENT}" for name in clients),
     ]
+
     for stem in wanted:
         _refuse_revoked(out / stem)
-    _forget_revoked(out)
-    made = [stem for stem in wanted if _make(out / stem)]
+    _delete_revoked_keys(out)
+    made = [stem for stem in wanted if _create_pair_if_missing(out / stem)]
     for name in clients:
-        _hand_server_keys(out, out / CLIENTS / name)
+        _copy_server_keys(out, out / CLIENTS / name)
         if rights is not None:
-            file = _public(out / CLIENTS / name / CLIENT)
+            file = _public_key_file(out / CLIENTS / name / CLIENT)
             replace_file(file, with_rights(file.read_bytes(), rights))
             print_note(f"set the rights in {file}: distribute it, and send SIGHUP to every node")
     return made, [stem for stem in wanted if stem not in made]
 
 
-def _report(out: Path, made: list[str], kept: list[str], token: str, as_json: bool) -> None:
+def _print_created_keys(
+    out: Path, made: list[str], kept: list[str], token: str, as_json: bool
+) -> None:
+    """Print which key pairs are new and which already existed, or the token if there is one."""
     if as_json:
-        facts = {"directory": str(out), "made": made, "kept": kept}
-        print_json({**facts, "token": token, "line": token} if token else facts)
+        document = {"directory": str(out), "made": made, "kept": kept}
+        if token:
+            document |= {"token": token, "line": token}
+        print_json(document)
         return
-    if made and SERVER in kept:
+
+    cluster_existed = SERVER in kept
+    if made and cluster_existed:
         print_note("running nodes accept new credentials after they get the .key file and SIGHUP")
     if token:
         print_note(f"keep this token secret; a client takes it from {VARIABLE}:")
         click.echo(token)
         return
-    for word, those in (("made", made), ("kept", kept)):
-        for stem in those:
-            files = filter(os.path.exists, (f"{out / stem}{PUBLIC}", f"{out / stem}{SECRET}"))
-            click.echo(f"{word} {' and '.join(files)}")
+
+    for label, stems in (("made", made), ("kept", kept)):
+        for stem in stems:
+            pair = (f"{out / stem}{PUBLIC}", f"{out / stem}{SECRET}")
+            existing_files = [file for file in pair if os.path.exists(file)]
+            click.echo(f"{label} {' and '.join(existing_files)}")
     print_note("to get a client's credentials as a token, add --client NAME --token")
 
 
-def _token(out: Path, client: str, has_hmac_key: bool) -> str:
+def _encode_token(out: Path, client: str, has_hmac_key: bool) -> str:
     """Encode a client's credentials as a one-line token.
 
     Unlike a directory, a token cannot be updated at each step of a rotation. So once a rotation has
@@ -265,14 +280,18 @@ def _token(out: Path, client: str, has_hmac_key: bool) -> str:
     """
     folder = out / CLIENTS / client
     keys = load_client_keys(folder)
-    if is_in_rotation(following := _public(folder / NEXT / CLIENT)):
-        public, secret = read_pair(following.with_suffix(SECRET))
+
+    next_key_file = _public_key_file(folder / NEXT / CLIENT)
+    if is_in_rotation(next_key_file):
+        public, secret = read_pair(next_key_file.with_suffix(SECRET))
         keys = replace(keys, public=public, secret=secret)
-    return line_of(keys, _hmac_key(out) if has_hmac_key else b"")
+    return line_of(keys, _load_hmac_key(out) if has_hmac_key else b"")
 
 
-def _hmac_key(out: Path) -> bytes:
-    if (secret := find_secret(None, os.environ)) is not None:
+def _load_hmac_key(out: Path) -> bytes:
+    """Return the secret that signs pickles, from the environment or else a file in ``out``."""
+    secret = find_secret(None, os.environ)
+    if secret is not None:
         return secret.keys()[0]
     try:
         return checked_secrets(read_or_create(out / HMAC_KEY), "its content")[0]
@@ -283,9 +302,10 @@ def _hmac_key(out: Path) -> bytes:
 def _rotate(
     out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], step: str, as_json: bool
 ) -> None:
+    """Run one step of a key rotation, and print what has changed and what to do next."""
     try:
         if step == START:
-            changed = _start_rotation(out, _stems(out, nodes, clients))
+            changed = _start_rotation(out, _select_keys(out, nodes, clients))
             if changed:
                 _rotate_hmac_key(out, is_full=out / SERVER in changed)
         elif step == SWITCH:
@@ -294,14 +314,16 @@ def _rotate(
             changed = _finish_rotation(out)
     except OutOfOrder as error:
         raise Stop(Code.REFUSED, str(error)) from error
+
     names = [str(stem.relative_to(out)) for stem in changed]
     if as_json:
         print_json({"directory": str(out), "step": step, "keys": names})
         return
+
     if not names:
         print_note("the next credentials already exist")
     for name in names:
-        click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
+        click.echo(f"{_STEP_DESCRIPTIONS[step]} {out / name}{PUBLIC}")
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
     if step == START:
         print_note("then replace every client's --token: those from before fail after the switch")
@@ -339,43 +361,51 @@ def _export(out: Path, target: Path) -> None:
     its current secrets.
     """
     folders = [folder / generation for folder in key_folders(out) for generation in GENERATIONS]
-    public = [file for folder in folders for file in key_files(out, folder)]
+    public_files = [file for folder in folders for file in key_files(out, folder)]
+    cluster_secret = out / f"{SERVER}{SECRET}"
     target.mkdir(parents=True, mode=0o700)
-    secrets = (file.with_suffix(SECRET) for file in key_files(out, out / NODES))  # none is revoked
-    for own in secrets:
-        if not own.exists():
-            print_note(f"did not export {own.stem}: there is no {own}")
+
+    # Go by the public keys, because a revoked node has none.
+    for node_key in key_files(out, out / NODES):
+        node = node_key.stem
+        node_secret = node_key.with_suffix(SECRET)
+        if not node_secret.exists():
+            print_note(f"did not export {node}: there is no {node_secret}")
             continue
-        for file in (*public, out / f"{SERVER}{SECRET}", own):
-            copy = target / own.stem / file.relative_to(out)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, copy)
-        print_note(f"exported the credentials of {own.stem} to {target / own.stem}")
+
+        for file in (*public_files, cluster_secret, node_secret):
+            destination = target / node / file.relative_to(out)
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, destination)
+        print_note(f"exported the credentials of {node} to {target / node}")
 
 
-def _hand_server_keys(out: Path, application: Path) -> None:
+def _copy_server_keys(out: Path, application: Path) -> None:
     """Copy the cluster's current, next and old public keys to an application's directory.
 
     An application may be added in the middle of a rotation, when nodes may present any of them.
     """
     for generation in GENERATIONS:
-        if (server := _public(out / generation / SERVER)).exists():
+        server = _public_key_file(out / generation / SERVER)
+        if server.exists():
             (application / generation).mkdir(mode=0o700, exist_ok=True)
-            shutil.copyfile(server, _public(application / generation / SERVER))
+            shutil.copyfile(server, _public_key_file(application / generation / SERVER))
 
 
 def _refuse_revoked(stem: Path) -> None:
-    public = _public(stem)
-    if (secret := public.with_suffix(SECRET)).exists() and not public.exists():
+    """End the command if a key pair was revoked, which leaves a secret without a public key."""
+    public = _public_key_file(stem)
+    secret = public.with_suffix(SECRET)
+    if secret.exists() and not public.exists():
         raise Stop(Code.REFUSED, f"{public} is missing: to create a new pair, delete {secret} too")
 
 
-def _make(stem: Path) -> bool:
+def _create_pair_if_missing(stem: Path) -> bool:
     """Create a key pair unless its public key exists, and return whether it was created.
 
     A secret key without a public key grants no access, and is replaced.
     """
-    public = _public(stem)
+    public = _public_key_file(stem)
     secret = public.with_suffix(SECRET)
     if public.exists():
         if not secret.exists():
@@ -390,14 +420,22 @@ def _make(stem: Path) -> bool:
 # --- Rotation -------------------------------------------------------------------------------------
 
 
-def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path]:
+def _select_keys(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path]:
     """Return the key paths, without suffix, of the named nodes and clients, or else of all."""
     named = [out / NODES / node for node in nodes]
     named += [out / CLIENTS / name / CLIENT for name in clients]
     if named:
         return named
-    found = (file.with_suffix("") for folder in key_folders(out) for file in key_files(out, folder))
-    return [stem for stem in found if stem.name != SERVER or stem.parent in (out, out / NODES)]
+
+    stems = []
+    for folder in key_folders(out):
+        for file in key_files(out, folder):
+            stem = file.with_suffix("")
+            # Each client's folder has a copy of the cluster's public key, which is not a pair.
+            is_copy = stem.name == SERVER and stem.parent not in (out, out / NODES)
+            if not is_copy:
+                stems.append(stem)
+    return stems
 
 
 def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
@@ -413,15 +451,18 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
             f"there are no credentials in {out} to rotate: create them without --rotate"
         )
     for stem in wanted:
-        if not _public(stem).exists():
-            raise OutOfOrder(f"there is no {_public(stem)} to rotate: create it without --rotate")
-    _forget_revoked(out)
-    made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
+        if not _public_key_file(stem).exists():
+            raise OutOfOrder(
+                f"there is no {_public_key_file(stem)} to rotate: create it without --rotate"
+            )
+
+    _delete_revoked_keys(out)
+    made = [stem for stem in wanted if _create_pair_if_missing(stem.parent / NEXT / stem.name)]
     for stem in made:
-        file = _public(stem.parent / NEXT / stem.name)
-        write_for_rotation(file, read_public(file), current=read_public(_public(stem)))
+        file = _public_key_file(stem.parent / NEXT / stem.name)
+        write_for_rotation(file, read_public(file), current=read_public(_public_key_file(stem)))
     for folder in application_folders(out):
-        _hand_server_keys(out, folder)
+        _copy_server_keys(out, folder)
     return made
 
 
@@ -431,25 +472,33 @@ def _switch_keys(out: Path) -> list[Path]:
     Return the paths, without suffix, of the keys that were replaced.
     """
     _refuse_unfinished(out)
-    if _public(out / NEXT / SERVER).exists():  # the applications must not switch to it alone
-        read_public(_public(out / SERVER))
-    _forget_revoked(out)
+    if _public_key_file(out / NEXT / SERVER).exists():
+        # Fail now if the cluster's key is unreadable, or only the clients would switch keys.
+        read_public(_public_key_file(out / SERVER))
+    _delete_revoked_keys(out)
+
     changed = []
     for folder in key_folders(out):
-        for file in key_files(out, folder / NEXT):
-            stem = folder / file.stem
-            (folder / OLD).mkdir(mode=0o700, exist_ok=True)
-            old = read_public(_public(stem))
-            rights = rights_in(_public(stem))
-            write_for_rotation(folder / OLD / file.name, old, current=read_public(file))
-            for secret in file.parent.glob(f"{file.stem}{SECRET}"):
-                os.replace(secret, folder / secret.name)
-            replace_file(_public(stem), with_rights(file.read_bytes(), rights))
-            changed.append(stem)
-        _remove(out, folder / NEXT)
+        for next_file in key_files(out, folder / NEXT):
+            _activate_key(folder, next_file)
+            changed.append(folder / next_file.stem)
+        _remove_key_folder(out, folder / NEXT)
     if not changed:
         raise OutOfOrder("no rotation is in progress: begin with `--rotate start`")
     return changed
+
+
+def _activate_key(folder: Path, next_file: Path) -> None:
+    """Replace a key pair with its successor, keeping its access rights and its old public key."""
+    current_file = _public_key_file(folder / next_file.stem)
+    (folder / OLD).mkdir(mode=0o700, exist_ok=True)
+    old_key = read_public(current_file)
+    rights = rights_in(current_file)
+    write_for_rotation(folder / OLD / next_file.name, old_key, current=read_public(next_file))
+
+    for secret in next_file.parent.glob(f"{next_file.stem}{SECRET}"):
+        os.replace(secret, folder / secret.name)
+    replace_file(current_file, with_rights(next_file.read_bytes(), rights))
 
 
 def _finish_rotation(out: Path) -> list[Path]:
@@ -457,13 +506,13 @@ def _finish_rotation(out: Path) -> list[Path]:
     gone = []
     for folder in key_folders(out):
         gone += [folder / file.stem for file in key_files(out, folder / OLD)]
-        _remove(out, folder / OLD)
+        _remove_key_folder(out, folder / OLD)
     if not gone:
         raise OutOfOrder("there are no old credentials to remove")
     return gone
 
 
-def _forget_revoked(out: Path) -> None:
+def _delete_revoked_keys(out: Path) -> None:
     """Delete the next and old keys of credentials that were revoked during a rotation.
 
     Those keys grant no access, but the step "switch" would make them valid again.
@@ -475,6 +524,7 @@ def _forget_revoked(out: Path) -> None:
 
 
 def _refuse_unfinished(out: Path) -> None:
+    """Raise OutOfOrder if the old keys of the previous rotation have not been removed yet."""
     for folder in key_folders(out):
         if key_files(out, folder / OLD):
             raise OutOfOrder(
@@ -483,7 +533,7 @@ def _refuse_unfinished(out: Path) -> None:
             )
 
 
-def _public(stem: Path) -> Path:
+def _public_key_file(stem: Path) -> Path:
     return stem.with_name(stem.name + PUBLIC)
 
 
@@ -492,7 +542,7 @@ def _delete_pair(public: Path) -> None:
     public.unlink()
 
 
-def _remove(out: Path, folder: Path) -> None:
+def _remove_key_folder(out: Path, folder: Path) -> None:
     """Delete our keys in the folder, and the folder unless it holds other files."""
     for file in key_files(out, folder):
         _delete_pair(file)

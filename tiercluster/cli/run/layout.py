@@ -1,4 +1,4 @@
-"""The nodes of a machine, one for each shard: the id, ports, disk and sizes of each.
+"""Divides a machine among its shards (node processes), giving each an ID, ports, a disk and sizes.
 
     node 0    ID      the ports        DATA             the vote, if there is one
     node k    ID.k    the ports + k    DATA/shards/k    non-voter
@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import combinations
 from pathlib import Path
+from typing import NamedTuple
 
 from tiercluster.common import addresses
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
@@ -67,16 +68,26 @@ class Layout:
         return bool(self.settings.shards) or len(self.nodes) > 1
 
     def warnings(self) -> Iterator[str]:
+        """Yield a warning for each shard whose disk has changed, and for each unused disk."""
         for number, disk in self.record.disks.items():
-            if (was := self.before.disks.get(number, disk)) != disk:
-                node = self.nodes[number].id
-                old = Path(was, node) if was else self.nodes[number].data / "cold"
-                yield (
-                    f"{node} now uses another disk and starts with an empty cold tier: remove {old}"
-                )
-        used = {self.record.disks[number] for number in range(self.count)}
-        for idle in (disk for disk in self.settings.cold_dirs if str(disk) not in used):
-            yield f"no shard uses {idle}, because each keeps its current disk: increase --shards"
+            previous_disk = self.before.disks.get(number, disk)
+            if previous_disk == disk:
+                continue
+
+            shard = self.nodes[number]
+            if previous_disk == BELOW_DATA:
+                old_directory = shard.data / "cold"
+            else:
+                old_directory = Path(previous_disk, shard.id)
+            yield (
+                f"{shard.id} now uses another disk and starts with an empty cold tier: "
+                f"remove {old_directory}"
+            )
+
+        used_disks = {self.record.disks[number] for number in range(self.count)}
+        for path in self.settings.cold_dirs:
+            if str(path) not in used_disks:
+                yield f"no shard uses {path}, because each keeps its current disk: increase --shards"
 
 
 def count_of(settings: NodeSettings) -> int:
@@ -85,17 +96,24 @@ def count_of(settings: NodeSettings) -> int:
     ``auto`` means one shard per core, rounded down so that each disk has equally many shards, and
     at least one.
     """
-    disks = max(1, len(settings.cold_dirs))
+    disk_count = max(1, len(settings.cold_dirs))
     if settings.shards == AUTO:
-        return max(1, min(usable_cores(), MAX_SHARDS) // disks) * disks
-    return int(settings.shards or disks)
+        cores = min(usable_cores(), MAX_SHARDS)
+        shards_per_disk = max(1, cores // disk_count)
+        return shards_per_disk * disk_count
+    return int(settings.shards) if settings.shards else disk_count
 
 
 def problems(settings: NodeSettings) -> Iterator[str]:
     """Yield the reasons why a machine's settings cannot be divided among its shards."""
     disks = settings.cold_dirs
     count = count_of(settings)
-    if any(a.is_relative_to(b) or b.is_relative_to(a) for a, b in combinations(disks, 2)):
+    disks_overlap = any(
+        first.is_relative_to(second) or second.is_relative_to(first)
+        for first, second in combinations(disks, 2)
+    )
+
+    if disks_overlap:
         yield "cold_dir lists a directory twice, or one inside another"
     elif len(disks) > MAX_SHARDS:
         yield f"cold_dir: at most {MAX_SHARDS} disks can be used"
@@ -115,53 +133,74 @@ def lay_out(settings: NodeSettings, before: Record) -> Layout:
         ValueError: A shard cannot get a valid ID, directory, port or size.
     """
     count = count_of(settings)
-    given = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
-    disks = _dealt(given, count, before)
-    record = Record(disks, min(before.kept, count), before.seeds)
-    layout = Layout(settings, count, dict.fromkeys(disks, settings), before, record)
-    _check_data(settings, disks)
-    if not layout.is_supervised:
+    configured_disks = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
+    disk_by_shard = _assign_disks(configured_disks, count, before)
+    _check_data_directory(settings, disk_by_shard)
+
+    record = Record(disks=disk_by_shard, kept=min(before.kept, count), seeds=before.seeds)
+    nodes = dict.fromkeys(disk_by_shard, settings)
+    layout = Layout(settings, count, nodes, before, record)
+    if not layout.is_supervised:  # A single process uses the machine's settings unchanged.
         return layout
-    _check_ports(settings, max(disks) + 1)
-    on_disk = Counter(disks[number] for number in range(count))
-    nodes = {
-        number: _sized(_placed(settings, number, disk), on_disk[disk], len(on_disk), len(given))
-        if number < count
-        else _left_over(_placed(settings, number, disk), len(disks))
-        for number, disk in disks.items()
-    }
-    return replace(layout, nodes=nodes)
+
+    _check_ports(settings, max(disk_by_shard) + 1)
+    shards_per_disk = Counter(disk_by_shard[number] for number in range(count))
+    shards = {}
+    for number, disk in disk_by_shard.items():
+        shard = _derive_shard_settings(settings, number, disk)
+        if number < count:
+            shards[number] = _divide_capacity(
+                shard,
+                shards_on_disk=shards_per_disk[disk],
+                used_disks=len(shards_per_disk),
+                configured_disks=len(configured_disks),
+            )
+        else:
+            shards[number] = _shrink_for_retirement(shard, shard_count=len(disk_by_shard))
+    return replace(layout, nodes=shards)
 
 
-def _dealt(given: list[str], count: int, before: Record) -> dict[int, str]:
-    """Assign a disk to each shard number.
+def _assign_disks(configured_disks: list[str], count: int, before: Record) -> dict[int, str]:
+    """Assign a disk to each shard number. Shards numbered ``count`` or higher are being retired.
 
     A shard keeps its disk if that disk is still configured, or if the shard is being retired. Any
     other shard gets the disk with the fewest shards.
     """
-    disks = {n: disk for n, disk in before.disks.items() if disk in given or n >= count}
+    disk_by_shard = {
+        number: disk
+        for number, disk in before.disks.items()
+        if disk in configured_disks or number >= count
+    }
+
     for number in range(count):
-        used = Counter(disk for n, disk in disks.items() if n < count)
-        disks.setdefault(number, min(given, key=used.__getitem__))
-    return dict(sorted(disks.items()))
+        if number not in disk_by_shard:
+            shard_counts = Counter(disk for other, disk in disk_by_shard.items() if other < count)
+            disk_by_shard[number] = min(configured_disks, key=lambda disk: shard_counts[disk])
+    return dict(sorted(disk_by_shard.items()))
 
 
-def _id_of(settings: NodeSettings, number: int) -> str:
+def _shard_id(settings: NodeSettings, number: int) -> str:
     return f"{settings.id}.{number}" if number else settings.id
 
 
-def _check_data(settings: NodeSettings, disks: Mapping[int, str]) -> None:
+def _check_data_directory(settings: NodeSettings, disks: Mapping[int, str]) -> None:
     """Raise ValueError if the data directory is inside the directory of a cold tier.
 
     A cold tier deletes files in its directory, and a removed shard deletes the whole directory.
     """
     data = Path(os.path.abspath(settings.data))
-    for cold in (Path(disk, _id_of(settings, n)) for n, disk in disks.items() if disk):
-        if data.is_relative_to(cold):
+    for number, disk in disks.items():
+        cold = Path(disk, _shard_id(settings, number))
+        if disk != BELOW_DATA and data.is_relative_to(cold):
             raise ValueError(f"{cold} is reserved for a cold tier: choose another --data")
 
 
-def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
+def _derive_shard_settings(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
+    """Derive a shard's ID, directories and ports from the settings of its machine.
+
+    Shard 0 keeps the machine's ID and ports. Each other shard adds its number to the ports, and
+    joins the cluster through shard 0 unless the tier map is stored in etcd.
+    """
     first = replace(
         settings,
         shards="",
@@ -169,44 +208,52 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
         cold_dirs=(Path(disk),) if disk else (),
         http=NODE_HTTP if settings.http else "",
     )
-    if not number:
+    if number == 0:
         return first
-    if len(node := _id_of(settings, number)) > MAX_NODE_ID_CHARS:
+
+    node = _shard_id(settings, number)
+    if len(node) > MAX_NODE_ID_CHARS:
         raise ValueError(f"{node} would exceed {MAX_NODE_ID_CHARS} characters: shorten --id")
     return replace(
         first,
         id=node,
         data=settings.data / "shards" / str(number),
-        listen=_above(settings.listen, number),
-        advertise=_above(settings.advertise, number),
-        direct=_above(settings.direct, number),
-        raft=_above(settings.raft, number),
+        listen=_offset_port(settings.listen, number),
+        advertise=_offset_port(settings.advertise, number),
+        direct=_offset_port(settings.direct, number),
+        raft=_offset_port(settings.raft, number),
         peers=(),
         join="" if settings.map else local_address(settings),
     )
 
 
-def _sized(node: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
+def _divide_capacity(
+    node: NodeSettings, *, shards_on_disk: int, used_disks: int, configured_disks: int
+) -> NodeSettings:
     """Give a shard its share of the machine's weight and tier sizes.
 
     Each disk in use gets an equal share of the keys and the memory, which its shards divide.
 
     Args:
         node: The shard's settings, still with the sizes of the whole machine.
-        on_its_disk: The number of shards on this shard's disk.
-        used: The number of disks that have shards.
-        named: The number of configured disks. The cold size is divided among all of them, because
-            no disk has room for the share of an idle disk.
+        shards_on_disk: The number of shards on this shard's disk.
+        used_disks: The number of disks that have shards.
+        configured_disks: The number of all disks. The cold size is divided among all of them,
+            because no disk has room for the share of an idle disk.
     """
-    shares = on_its_disk * used
-    hot, warm = (_share(node, tier, shares) for tier in ("hot", "warm"))
-    cold = _share(node, "cold", on_its_disk * named)
-    if node.weight / shares < 2 * MIN_WEIGHT:
+    shares = shards_on_disk * used_disks
+    hot = _divide_tier(node, "hot", shares)
+    warm = _divide_tier(node, "warm", shares)
+    cold = _divide_tier(node, "cold", shards_on_disk * configured_disks)
+
+    weight = node.weight / shares
+    if weight < 2 * MIN_WEIGHT:
         raise ValueError(f"weight {node.weight:g} is too small for this many shards")
-    return replace(node, hot=hot, warm=warm, cold=cold, weight=node.weight / shares, shares=shares)
+    return replace(node, hot=hot, warm=warm, cold=cold, weight=weight, shares=shares)
 
 
-def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
+def _divide_tier(settings: NodeSettings, name: str, shares: int) -> TierSettings:
+    """Return the settings of the named tier, with its capacity divided by ``shares``."""
     tier: TierSettings = getattr(settings, name)
     if tier.capacity_bytes < shares * MiB:
         raise ValueError(
@@ -215,13 +262,13 @@ def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
     return replace(tier, capacity_bytes=tier.capacity_bytes // shares)
 
 
-def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
+def _shrink_for_retirement(node: NodeSettings, shard_count: int) -> NodeSettings:
     """Return the settings for a shard that must leave because --shards was lowered.
 
     The shard gets the minimal weight in the hash ring, so that its keys move to other members.
     """
     hot, warm, cold = (
-        replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
+        replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shard_count))
         for tier in (node.hot, node.warm, node.cold)
     )
     return replace(node, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT)
@@ -235,28 +282,47 @@ def local_address(settings: NodeSettings) -> str:
     return addresses.join(host, port)
 
 
-def _above(address: str, by: int) -> str:
+def _offset_port(address: str, offset: int) -> str:
+    """Add ``offset`` to the port of an address. An empty (unused) address stays empty."""
     if not address:
         return ""
+
     host, port = addresses.split(address)
-    if port + by >= 2**16:
-        raise ValueError(f"the shards need {by} ports above {address}: choose a lower one")
-    return addresses.join(host, port + by)
+    if port + offset >= 2**16:
+        raise ValueError(f"the shards need {offset} ports above {address}: choose a lower one")
+    return addresses.join(host, port + offset)
+
+
+class _PortRange(NamedTuple):
+    """The consecutive ports that one setting occupies for all shards."""
+
+    setting: str
+    host: str
+    first: int
+    last: int
 
 
 def _check_ports(settings: NodeSettings, count: int) -> None:
-    wanted = (
+    """Raise ValueError if the port ranges of two settings overlap with ``count`` shards."""
+    required_ports = (
         ("listen", settings.listen, count),
         ("direct", settings.direct, count),
         ("raft", settings.raft if settings.has_vote else "", 1),
         ("http", settings.http, 1),
     )
-    spans = [(name, *addresses.split(where), size) for name, where, size in wanted if where]
-    spans.sort(key=lambda span: span[2])
-    for (name, host, first, size), (other, other_host, port, _) in combinations(spans, 2):
-        is_same = host == other_host or any(map(addresses.is_wildcard, (host, other_host)))
-        if is_same and port < first + size:
+    ranges = []
+    for setting, address, port_count in required_ports:
+        if address:
+            host, port = addresses.split(address)
+            ranges.append(_PortRange(setting, host, first=port, last=port + port_count - 1))
+    ranges.sort(key=lambda port_range: port_range.first)
+
+    for lower, upper in combinations(ranges, 2):
+        has_wildcard = addresses.is_wildcard(lower.host) or addresses.is_wildcard(upper.host)
+        is_same_host = lower.host == upper.host or has_wildcard
+        if is_same_host and upper.first <= lower.last:
             raise ValueError(
-                f"with {count} shards, {name} uses ports {first} to {first + size - 1}, but "
-                f"{other} is on port {port}: change --{other} or --{name}"
+                f"with {count} shards, {lower.setting} uses ports {lower.first} to {lower.last}, "
+                f"but {upper.setting} is on port {upper.first}: "
+                f"change --{upper.setting} or --{lower.setting}"
             )

@@ -55,13 +55,16 @@ class Port(NamedTuple):
 
 def problems(settings: NodeSettings) -> Iterator[Problem]:
     """Yield the reasons why a node with these settings cannot start, apart from busy ports."""
-    yield from _unprotected(settings)
+    yield from _find_insecure_connections(settings)
+
     try:
         layout = read_layout(settings)
     except Stop as error:
         yield Problem("shards", error.code, error.message)
         return
-    for check, failure in start_errors(layout.nodes[0] if layout else settings):
+
+    first_shard = layout.nodes[0] if layout else settings
+    for check, failure in start_errors(first_shard):
         yield Problem(check, code_of(failure), str(failure))
     for text in foreign_disks(settings, layout):
         yield Problem("cold_dir", Code.FAILED, text)
@@ -71,13 +74,17 @@ def code_of(error: StartError) -> Code:
     return Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
 
 
-def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
-    if open_to_all := " and ".join(exposed(settings)):
+def _find_insecure_connections(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem if the node's ports lack authentication, or its etcd link lacks TLS."""
+    open_to_all = " and ".join(exposed(settings))
+    if open_to_all:
         text = f"{open_to_all} would be open to the network, and there are no credentials"
         advice = "create them with `tiercluster keygen --out DIR` and add `--credentials DIR`"
         yield Problem("credentials", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
+
     with suppress(ValueError):  # `start_errors` reports unusable secrets
-        if endpoints := ", ".join(open_to_etcd(settings)):
+        endpoints = ", ".join(open_to_etcd(settings))
+        if endpoints:
             text = f"the connection to etcd at {endpoints} is not encrypted"
             advice = "add `--map-secrets DIR`, with the file ca.crt"
             yield Problem("etcd secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
@@ -86,22 +93,26 @@ def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
 def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
     """Return the settings of each shard; none if the node runs as a single plain process."""
     with suppress(Stop):  # `problems` reports it
-        if (layout := read_layout(settings)) and layout.is_supervised:
+        layout = read_layout(settings)
+        if layout is not None and layout.is_supervised:
             return list(layout.nodes.values())
     return []
 
 
 def ports(settings: NodeSettings) -> list[Port]:
     """Return the ports that must be free: first those of the shards, then the machine's own."""
-    found: dict[str, Port] = {}
+    port_by_address: dict[str, Port] = {}
     for node in (*nodes_of(settings), settings):
-        wanted = {
+        shard_id = node.id if node.shard_of else ""
+        address_by_setting = {
             "listen": node.listen,
             "http": node.http,
             "direct": node.direct,
             "raft": node.raft if node.has_vote else "",
         }
-        for name, where in wanted.items():
-            if where and not where.endswith(":0"):  # any free port
-                found.setdefault(where, Port(name, where, node.id if node.shard_of else ""))
-    return list(found.values())
+        for name, address in address_by_setting.items():
+            accepts_any_port = address.endswith(":0")
+            if address and not accepts_any_port:
+                port_by_address.setdefault(address, Port(name, address, shard_id))
+
+    return list(port_by_address.values())

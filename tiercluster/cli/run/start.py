@@ -31,7 +31,7 @@ from .machine import open_machine, supervise
 _SETTING_OF = {"hot": "hot.size", "warm": "warm.size", "cold": "cold.size"}
 
 
-def _flags(params: dict[str, Any]) -> dict[str, Any]:
+def _collect_flags(params: dict[str, Any]) -> dict[str, Any]:
     """Return the flags that the user has passed, by setting name.
 
     An empty value, as from an unset variable, is rejected: an empty --join would start a separate
@@ -176,19 +176,22 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
           --credentials credentials --join n1.example:7701
     """
     params["credentials"] = invocation_of(ctx).credentials
-    effective = with_disk_size(load_or_stop(file, _flags(params)))
+    effective = with_disk_size(load_or_stop(file, _collect_flags(params)))
     settings = effective.settings
     for problem in preflight.problems(settings):
         raise problem.stop()
-    settings = replace(settings, memory=_memory_budget(settings))
+
+    settings = replace(settings, memory=_plan_memory_budget(settings))
     machine = open_machine(settings)
     _check_ports(settings)
     with suppress(OSError):  # the node reports what is wrong with its directory
         disk_size.record(settings)
+
     if until_eof:
         threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
     if machine is not None:
-        ctx.exit(supervise(machine, partial(_print_ready, effective, f" shards={machine.count}")))
+        announce = partial(_print_ready, effective, f" shards={machine.count}")
+        ctx.exit(supervise(machine, announce))
     try:
         code = run_node(settings, partial(_print_ready, effective, ""))
     except StartError as error:
@@ -196,7 +199,7 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     ctx.exit(code)
 
 
-def _memory_budget(settings: NodeSettings) -> MemoryBudget:
+def _plan_memory_budget(settings: NodeSettings) -> MemoryBudget:
     """Return what the memory limit of this process leaves for the buffers of each shard."""
     limit = read_memory_limit()
     return plan_budget(
@@ -208,12 +211,14 @@ def _memory_budget(settings: NodeSettings) -> MemoryBudget:
 
 
 def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:
+    """Log the size of the cold tier, and print the line that says that the node is serving."""
     settings = effective.settings
     disk_size.log_choice(settings, effective.origins["cold.size"])
+
     try:
         click.echo(ready_line(settings, is_voter) + suffix)
         sys.stdout.flush()
-    except OSError:  # a node serves even if nobody reads its output
+    except OSError:  # The node must keep serving even if nobody reads its output.
         drop_output(sys.stdout)
 
 
@@ -231,13 +236,16 @@ def ready_line(settings: NodeSettings, is_voter: bool) -> str:
 
 
 def _check_ports(settings: NodeSettings) -> None:
+    """End the command with an error if a port that the node needs is unavailable."""
     for port in preflight.ports(settings):
-        if problem := port_problem(port.address):
-            whose = f" of shard {port.node}" if port.node else ""
-            raise Stop(Code.FAILED, f"--{port.name} {port.address}{whose}: {problem}")
+        problem = port_problem(port.address)
+        if problem:
+            shard_note = f" of shard {port.node}" if port.node else ""
+            raise Stop(Code.FAILED, f"--{port.name} {port.address}{shard_note}: {problem}")
 
 
 def _stop_at_eof() -> None:
+    """Wait until standard input is closed, and then signal this process to shut down."""
     while os.read(0, 4096):
         pass
     os.kill(os.getpid(), END_OF_INPUT)

@@ -1,4 +1,4 @@
-"""Decides when a machine's supervisor starts, stops and removes its shards. It does no I/O.
+"""Decides when to start, restart, stop and remove a machine's shards (node processes), without I/O.
 
     WAITING --its time has come--> STARTING --ready--> SERVING --asked to stop--> STOPPING --> GONE
        ^------it died, or hung: again after a back-off----+--------+ it was removed -----------^
@@ -33,11 +33,11 @@ from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, Node
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
 from .layout import Layout, Record, local_address
 
-FIRST_PAUSE_S = 0.5  # before a restart; the pause doubles with each further restart
-MAX_PAUSE_S = 30.0
+FIRST_BACKOFF_S = 0.5  # before a restart; the pause doubles with each further restart
+MAX_BACKOFF_S = 30.0
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
 REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
-HUNG_CHECKS = 6  # unanswered health checks in a row, after which a process is killed
+HUNG_CHECKS = 6  # missed health checks in a row, after which a process is killed
 LOADING_CHECKS = 18  # health checks that a new process may skip, until its first sign of life
 
 # --- events, beside those of `children` -----------------------------------------------------------
@@ -165,15 +165,15 @@ class _Process:
 
     Attributes:
         is_left_over: Whether the shard is to be retired, because --shards was lowered.
-        due: When to start the process next; infinite until `_admit` lets a new shard start.
+        start_at: When to start the process next; infinite while a new shard may not start yet.
         starts: How often the process has been started.
-        pause_s: The back-off before the latest restart.
-        unanswered: Health checks in a row without an answer. Negative while Python is loading, and
-            None while the process is not checked.
+        backoff_s: The back-off before the latest restart.
+        missed_checks: Health checks in a row without an answer. Negative while Python is loading,
+            and None while the process is not checked.
         http: The address of the running process's HTTP port, once known.
         error: The last error that the process has printed since its start.
-        is_kept: Whether the shard has joined the cluster, so that a removal must be an operator's
-            wish, and is not undone.
+        has_joined: Whether the shard has joined the cluster. If so, only an operator can have removed
+            it, and the supervisor does not undo that.
         has_loan: Whether the shard may still use the disk size of the whole machine.
         has_served: Whether the shard has been ready at least once.
         has_left: Whether the tier map shows this left-over shard as removed.
@@ -182,15 +182,15 @@ class _Process:
     number: int
     settings: NodeSettings
     is_left_over: bool
-    due: float
+    start_at: float
     state: _State = _State.WAITING
     starts: int = 0
     started_at: float = 0.0
-    pause_s: float = 0.0
-    unanswered: int | None = None
+    backoff_s: float = 0.0
+    missed_checks: int | None = None
     http: str = ""
     error: str = ""
-    is_kept: bool = False
+    has_joined: bool = False
     has_loan: bool = False
     has_served: bool = False
     has_left: bool = False
@@ -215,20 +215,28 @@ class Supervision:
     def __init__(self, layout: Layout, now: float) -> None:
         self._layout = layout
         self._record = layout.record
-        old = {0, *layout.before.disks}
+        self._is_layout_unchanged = layout.before == layout.record and layout.before.kept == len(
+            layout.nodes
+        )
+
+        # Shard 0 and the shards of the previous run start at once. New shards wait for them.
+        existing_shards = {0, *layout.before.disks}
         self._processes = {
-            settings.id: _Process(n, settings, n >= layout.count, now if n in old else math.inf)
-            for n, settings in layout.nodes.items()
+            settings.id: _Process(
+                number=number,
+                settings=settings,
+                is_left_over=number >= layout.count,
+                start_at=now if number in existing_shards else math.inf,
+                has_joined=number < layout.record.kept,
+            )
+            for number, settings in layout.nodes.items()
         }
-        for process in self._processes.values():
-            process.is_kept = process.number < layout.record.kept
+
         self._is_ready = False  # whether `Announce` has been sent
         self._is_stable = False  # whether all keys have moved, and no shard is left over
-        self.is_stopping = False
         self._remind_at = now + REMIND_S
         self._warn_at = now
-        before = layout.before
-        self._is_as_before = before == layout.record and before.kept == len(layout.nodes)
+        self.is_stopping = False
         self.code = Code.DONE
         self.error = ""
 
@@ -246,7 +254,7 @@ class Supervision:
     @property
     def due(self) -> float:
         """The monotonic time at which to start the next shard process; infinite if none is due."""
-        waiting = (p.due for p in self._processes.values() if p.state is _State.WAITING)
+        waiting = (p.start_at for p in self._processes.values() if p.state is _State.WAITING)
         return min(waiting, default=math.inf)
 
     @property
@@ -256,6 +264,7 @@ class Supervision:
         return tuple(local_address(process.settings) for process in serving)
 
     def view(self) -> MachineView:
+        """Return a snapshot of the shards for the machine's HTTP endpoints."""
         processes = [process for process in self._processes.values() if not process.has_left]
         restarts = {process.node: max(0, process.starts - 1) for process in processes}
         ports = {process.node: process.http for process in processes}
@@ -268,7 +277,7 @@ class Supervision:
             case Said(node, "http", address):
                 self._processes[node].http = address
             case Said(node, word) if word == ALIVE:
-                self._processes[node].unanswered = 0
+                self._processes[node].missed_checks = 0
             case Said(node, word, text) if word == WEIGHT:
                 self._adopt_weight(self._processes[node], float(text))
             case Said(node, "error", text):
@@ -278,39 +287,48 @@ class Supervision:
                 self._processes[node].has_served = True
                 self._processes[node].is_voter = text == VOTER
             case Ended(node, code):
-                actions += self._ended(self._processes[node], code, now)
+                actions += self._handle_exit(self._processes[node], code, now)
             case CheckDue():
-                actions += self._check()
+                actions += self._check_health()
             case MapSeen(tier_map) if not self.is_stopping:
-                actions += self._map_seen(tier_map, now)
+                actions += self._handle_map(tier_map, now)
             case AskingFailed(why) if not self.is_stopping and now >= self._warn_at:
                 self._warn_at = now + REMIND_S
                 actions.append(log("warning", "supervisor_got_no_answer", why=why))
             case Deleted(number):
                 disks = {n: disk for n, disk in self._record.disks.items() if n != number}
-                actions += self._save(replace(self._record, disks=disks))
+                actions += self._update_record(replace(self._record, disks=disks))
             case StopRequested():
                 actions += self._stop()
-        return actions if self.is_stopping else actions + self._start_due(now) + self._announce()
+
+        if not self.is_stopping:
+            actions += self._start_due_processes(now)
+            actions += self._announce_if_ready()
+        return actions
 
     # --- processes ------------------------------------------------------------------------------
 
-    def _start_due(self, now: float) -> list[Action]:
-        processes = self._processes.values()
+    def _start_due_processes(self, now: float) -> list[Action]:
+        """Start each waiting process whose start time has come."""
         return [
-            self._start(p, now) for p in processes if p.state is _State.WAITING and p.due <= now
+            self._start(process, now)
+            for process in self._processes.values()
+            if process.state is _State.WAITING and process.start_at <= now
         ]
 
     def _start(self, process: _Process, now: float) -> Spawn:
+        """Mark a shard's process as starting, and return the action that spawns it."""
         process.state = _State.STARTING
         process.started_at = now
-        process.starts = process.starts + 1
+        process.starts += 1
         process.error = ""
         process.has_loan = True
-        process.unanswered = -LOADING_CHECKS
+        process.missed_checks = -LOADING_CHECKS
+
         settings = process.settings
-        if process.number and not settings.map:
-            settings = replace(settings, join=self._join_of(process))
+        uses_raft = not settings.map
+        if process.number > 0 and uses_raft:
+            settings = replace(settings, join=self._join_addresses(process))
         return Spawn(settings, self._layout.settings.cold.capacity_bytes)
 
     def _adopt_weight(self, process: _Process, weight: float) -> None:
@@ -323,12 +341,12 @@ class Supervision:
         if weight == process.settings.weight:
             return
         process.settings = replace(process.settings, weight=weight)
-        for new in self._wanted():
+        for new in self._wanted_processes():
             if not new.starts:
                 share = weight * process.settings.shares / new.settings.shares
                 new.settings = replace(new.settings, weight=share)
 
-    def _join_of(self, process: _Process) -> str:
+    def _join_addresses(self, process: _Process) -> str:
         """Return the comma-separated addresses through which a shard joins the cluster.
 
         The machine's first shard is preferred while it runs and votes. Otherwise the voters on
@@ -336,65 +354,74 @@ class Supervision:
         """
         machine = self._layout.settings
         first = self._processes[machine.id]
-        own = process.settings.join
-        others = [
-            a for a in (*self._record.seeds, *machine.join.split(",")) if a != machine.address
-        ]
-        is_best = machine.has_vote and first.state in (_State.STARTING, _State.SERVING)
-        in_order = [own, *others] if is_best else [*others, own]
-        return ",".join(filter(None, dict.fromkeys(in_order)))
+        first_shard_address = process.settings.join
+        known_addresses = [*self._record.seeds, *machine.join.split(",")]
+        remote_addresses = [address for address in known_addresses if address != machine.address]
 
-    def _ended(self, process: _Process, code: int, now: float) -> list[Action]:
-        was = process.state
+        if machine.has_vote and first.state in (_State.STARTING, _State.SERVING):
+            candidates = [first_shard_address, *remote_addresses]
+        else:
+            candidates = [*remote_addresses, first_shard_address]
+
+        unique_addresses = dict.fromkeys(address for address in candidates if address)
+        return ",".join(unique_addresses)
+
+    def _handle_exit(self, process: _Process, code: int, now: float) -> list[Action]:
+        """React to the exit of a shard's process: restart it, clean up after it, or shut down."""
+        was_asked_to_stop = process.state is _State.STOPPING
+        reason = process.error or f"{process.node} {how_it_ended(code)}"
         process.state = _State.GONE
         process.http = ""
         process.has_loan = False
-        why = process.error or f"{process.node} {how_it_ended(code)}"
-        process.unanswered = None
+        process.missed_checks = None
+
         if self.is_stopping:
             if code not in (Exit.DONE, Exit.TERMINATED, Exit.DISMISSED, -SIGTERM):
-                self._fail(Code.FAILED, why)
+                self._record_failure(Code.FAILED, reason)
             return []
         if process.has_left:
             return [Delete(process.number)]
-        if code == Exit.DONE:  # its cluster was stopped
+        if code == Exit.DONE:  # The whole cluster was stopped.
             return self._stop()
         if code in (Exit.WRONG_SETTINGS, Exit.CANNOT_START) and process.starts == 1:
-            self._fail(Code.USAGE if code == Exit.WRONG_SETTINGS else Code.FAILED, why)
+            self._record_failure(Code.USAGE if code == Exit.WRONG_SETTINGS else Code.FAILED, reason)
             return self._stop()
-        if code == Exit.DISMISSED and process.is_kept:
-            return self._dismissed(process, why)
-        is_steady = now - process.started_at >= STEADY_S
-        pause_s = FIRST_PAUSE_S if is_steady else max(FIRST_PAUSE_S, 2 * process.pause_s)
-        process.pause_s = min(pause_s, MAX_PAUSE_S)
-        if was is _State.STOPPING and code == Exit.TERMINATED:
-            process.pause_s = MAX_PAUSE_S  # it is needed again only if it has not handed over
-        process.state = _State.WAITING
-        process.due = now + process.pause_s
-        if was is _State.STOPPING:
-            return []
-        return [log("error", "shard_died", shard=process.node, why=why, restart_s=process.pause_s)]
+        if code == Exit.DISMISSED and process.has_joined:
+            return self._handle_dismissal(process, reason)
 
-    def _dismissed(self, process: _Process, why: str) -> list[Action]:
+        is_retiring = was_asked_to_stop and code == Exit.TERMINATED
+        _schedule_restart(process, now, is_retiring=is_retiring)
+        if was_asked_to_stop:
+            return []
+        return [
+            log("error", "shard_died", shard=process.node, why=reason, restart_s=process.backoff_s)
+        ]
+
+    def _handle_dismissal(self, process: _Process, why: str) -> list[Action]:
+        """Log that an operator has removed a shard, and shut down if no joined shard remains."""
         actions: list[Action] = [log("error", "shard_dismissed", shard=process.node, why=why)]
-        kept = (p for p in self._processes.values() if p.is_kept)
+        kept = (p for p in self._processes.values() if p.has_joined)
         if all(other.state is _State.GONE for other in kept):
-            self._fail(Code.FAILED, why)
+            self._record_failure(Code.FAILED, why)
             actions += self._stop()
         return actions
 
-    def _fail(self, code: Code, error: str) -> None:
+    def _record_failure(self, code: Code, error: str) -> None:
         if not self.error:
             self.code = code
             self.error = error
 
     def _stop(self) -> list[Action]:
+        """Begin the shutdown: terminate the running processes, and cancel all pending starts."""
         self.is_stopping = True
+
         actions: list[Action] = []
         for process in self._processes.values():
             if process.state in _RUNNING:
                 actions.append(Signal(process.node, SIGTERM))
-            process.state = _State.STOPPING if process.state in _RUNNING else _State.GONE
+                process.state = _State.STOPPING
+            else:
+                process.state = _State.GONE
         return actions + self._forget_unstarted()
 
     def _forget_unstarted(self) -> list[Action]:
@@ -402,120 +429,175 @@ class Supervision:
 
         Otherwise a later run with fewer shards would start them, only to retire them.
         """
-        unstarted = {p.number for p in self._processes.values() if p.due == math.inf}
+        unstarted = {p.number for p in self._processes.values() if p.start_at == math.inf}
         disks = {n: disk for n, disk in self._record.disks.items() if n not in unstarted}
-        return self._save(replace(self._record, disks=disks))
+        return self._update_record(replace(self._record, disks=disks))
 
-    def _check(self) -> list[Action]:
+    def _check_health(self) -> list[Action]:
         """Send a round of health checks, and kill the processes that have missed too many.
 
         This counts checks rather than seconds, because the whole machine may have been paused.
         """
         actions: list[Action] = []
         for node, process in self._processes.items():
-            if process.unanswered is None:
+            if process.missed_checks is None:
                 continue
-            if process.unanswered < HUNG_CHECKS:
-                process.unanswered += 1
-                actions += [AskIfAlive(node)] if process.unanswered > 0 else []
+            if process.missed_checks < HUNG_CHECKS:
+                process.missed_checks += 1
+                if process.missed_checks > 0:  # The count is negative while Python is loading.
+                    actions.append(AskIfAlive(node))
             else:
-                process.unanswered = None
+                process.missed_checks = None
                 actions += [log("error", "shard_hangs", shard=node), Signal(node, SIGKILL)]
         return actions
 
-    def _wanted(self) -> list[_Process]:
+    def _wanted_processes(self) -> list[_Process]:
+        """Return the shards that should be serving: all that are neither retiring nor gone."""
         return [
             p for p in self._processes.values() if not (p.is_left_over or p.state is _State.GONE)
         ]
 
-    def _announce(self) -> list[Action]:
-        if self._is_ready or any(p.state is not _State.SERVING for p in self._wanted()):
+    def _announce_if_ready(self) -> list[Action]:
+        """Announce that the machine is ready, the first time that all wanted shards serve."""
+        if self._is_ready or any(p.state is not _State.SERVING for p in self._wanted_processes()):
             return []
         self._is_ready = True
         return [Announce(self._processes[self._layout.settings.id].is_voter)]
 
     # --- the map --------------------------------------------------------------------------------
 
-    def _map_seen(self, tier_map: TierMap, now: float) -> list[Action]:
-        wanted = [(process, tier_map.member(process.node)) for process in self._wanted()]
+    def _handle_map(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Take the next steps in adding and retiring shards, given the current tier map."""
+        wanted = [(process, tier_map.member(process.node)) for process in self._wanted_processes()]
         for process, member in wanted:
             if member is not None and member.state is NodeState.UP:
-                process.is_kept = True
-        actions = self._admit(wanted, now)
+                process.has_joined = True
+        actions = self._admit_new_shards(wanted, now)
+
+        # While keys are moving, a shard may exceed its share of the disk (a "loan").
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
-        is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
-        if not is_moving and (self._is_as_before or self._is_stable):
-            actions += _end_loans(p for p, member in wanted if _is_placed(p, member))
-        left_over = [p for p in self._processes.values() if p.is_left_over and not p.has_left]
-        may_go = is_placed and any(member.weight > MIN_WEIGHT for member in tier_map.serving)
+        joined = [process for process, member in wanted if _is_fully_joined(process, member)]
+        if not is_moving and (self._is_layout_unchanged or self._is_stable):
+            actions += _end_loans(joined)
+
+        # Retire the shards that are left over from a run with a higher --shards.
+        is_balanced = not is_moving and len(joined) == len(wanted)
+        keys_have_moved = is_balanced and any(
+            member.weight > MIN_WEIGHT for member in tier_map.serving
+        )
+        left_over = [
+            process
+            for process in self._processes.values()
+            if process.is_left_over and not process.has_left
+        ]
         for process in left_over:
-            actions += self._retire(process, tier_map.member(process.node), may_go)
-        if is_placed and not left_over:
-            actions += self._stabilize()
+            actions += self._retire(process, tier_map.member(process.node), keys_have_moved)
+
+        if is_balanced and not left_over:
+            actions += self._finish_change()
         elif not self._is_stable and now >= self._remind_at:
             self._remind_at = now + REMIND_S
-            actions += self._reminders(tier_map, left_over)
-        seeds = tuple(member.address for member in tier_map.voters)[:MAX_VOTERS]
-        return actions + self._save(replace(self._record, seeds=seeds))
+            actions += self._log_pending_change(tier_map, left_over)
 
-    def _admit(self, wanted: list[tuple[_Process, Member | None]], now: float) -> list[Action]:
+        voter_addresses = tuple(member.address for member in tier_map.voters)
+        return actions + self._update_record(
+            replace(self._record, seeds=voter_addresses[:MAX_VOTERS])
+        )
+
+    def _admit_new_shards(
+        self, wanted: list[tuple[_Process, Member | None]], now: float
+    ) -> list[Action]:
         """Schedule the start of newly added shards, once the existing shards have become ready.
 
         A shard that was removed from the cluster earlier is first restored in the tier map.
         """
         # A new node waits for the others. Where this machine is the whole cluster, it would
         # otherwise be the only member that serves, and the disks of the others would be outdated.
-        old = [p for p in self._processes.values() if p.due < math.inf]
-        are_ready = all(process.has_served or process.state is _State.GONE for process in old)
+        existing_are_ready = all(
+            process.has_served or process.state is _State.GONE
+            for process in self._processes.values()
+            if process.start_at < math.inf
+        )
         actions: list[Action] = []
         for process, member in wanted:
-            if not process.is_kept and member and member.state is NodeState.LEFT:
+            was_removed = member is not None and member.state is NodeState.LEFT
+            is_unscheduled = process.start_at == math.inf
+            if was_removed and not process.has_joined:
                 actions.append(TakeBack(process.node))
-            elif are_ready and process.due == math.inf:
-                process.due = now
+            elif existing_are_ready and is_unscheduled:
+                process.start_at = now
         return actions
 
-    def _retire(self, process: _Process, member: Member | None, may_go: bool) -> list[Action]:
+    def _retire(
+        self, process: _Process, member: Member | None, keys_have_moved: bool
+    ) -> list[Action]:
         """Return the next actions for a shard that must leave because --shards was lowered.
 
         The shard is stopped, then removed from the tier map, and then its files are deleted. The
-        first two steps wait for ``may_go``, which means that its keys have moved to other members.
+        first two steps wait until its keys have moved to other members.
         """
-        if member is None or (member.votes and member.state is not NodeState.LEFT):
+        if member is None:
             return []
+
         if member.state is NodeState.LEFT:
             process.has_left = True
-            removed = log("info", "shard_removed", shard=process.node)
+            log_removal = log("info", "shard_removed", shard=process.node)
             if process.state in _RUNNING:
-                return [removed, Signal(process.node, SIGTERM)]
+                return [log_removal, Signal(process.node, SIGTERM)]
             process.state = _State.GONE
-            return [removed, Delete(process.number)]
-        # Only the map tells whether others have its keys. A stop that has given up does not.
+            return [log_removal, Delete(process.number)]
+
+        if member.votes or not keys_have_moved:
+            return []
+
+        # A stopped shard may have given up on its handover, so check the tier map.
         is_drained = all(record.admin is AdminState.OUT for record in member.tiers)
         if member.state is NodeState.DOWN and (member.handed_over or is_drained):
-            return _remove(member) if may_go else []
-        if may_go and process.state is _State.SERVING and _is_placed(process, member):
+            return _remove(member)
+
+        if process.state is _State.SERVING and _is_fully_joined(process, member):
             process.state = _State.STOPPING
             return [Signal(process.node, SIGTERM)]
         return []
 
-    def _stabilize(self) -> list[Action]:
+    def _finish_change(self) -> list[Action]:
+        """Record that all keys have moved, and limit each shard to its own disk size again."""
         self._is_stable = True
-        actions = _end_loans(self._wanted())
-        count = self._layout.count
-        if actions and (self._record.kept < count or len(self._processes) > count):
-            actions.append(log("info", "shards_stable", shards=count))
-        return actions + self._save(replace(self._record, kept=self._layout.count))
+        actions = _end_loans(self._wanted_processes())
 
-    def _reminders(self, tier_map: TierMap, left_over: list[_Process]) -> list[Action]:
+        count = self._layout.count
+        has_count_changed = self._record.kept < count or len(self._processes) > count
+        if actions and has_count_changed:
+            actions.append(log("info", "shards_stable", shards=count))
+        return actions + self._update_record(replace(self._record, kept=count))
+
+    def _log_pending_change(self, tier_map: TierMap, left_over: list[_Process]) -> list[Action]:
+        """Log that a change of --shards is still in progress, and what the operator can do."""
         voters = {member.id for member in tier_map.voters}
         remedies = [f"`tiercluster voter remove {p.node}`" for p in left_over if p.node in voters]
         remedy = ", ".join(remedies) or "run `tiercluster status --wait` to see what is pending"
         return [log("info", "shards_wait", left_over=[p.node for p in left_over], remedy=remedy)]
 
-    def _save(self, record: Record) -> list[Action]:
-        was, self._record = self._record, record
-        return [Save(record)] if record != was else []
+    def _update_record(self, record: Record) -> list[Action]:
+        """Replace the record of the shards, and write it to disk if it has changed."""
+        has_changed = record != self._record
+        self._record = record
+        return [Save(record)] if has_changed else []
+
+
+def _schedule_restart(process: _Process, now: float, *, is_retiring: bool) -> None:
+    """Schedule the restart of a process that has exited, with exponential back-off."""
+    if is_retiring:
+        # The shard is needed again only if it turns out not to have handed over its keys.
+        process.backoff_s = MAX_BACKOFF_S
+    elif now - process.started_at >= STEADY_S:
+        process.backoff_s = FIRST_BACKOFF_S
+    else:
+        doubled_s = max(FIRST_BACKOFF_S, 2 * process.backoff_s)
+        process.backoff_s = min(doubled_s, MAX_BACKOFF_S)
+
+    process.state = _State.WAITING
+    process.start_at = now + process.backoff_s
 
 
 def _remove(member: Member) -> list[Action]:
@@ -531,13 +613,14 @@ def _remove(member: Member) -> list[Action]:
 
 
 def _end_loans(processes: Iterable[_Process]) -> list[Action]:
+    """Limit these shards to their own share of the disk, unless they already are."""
     lent = [process for process in processes if process.has_loan]
     for process in lent:
         process.has_loan = False
     return [EndLoan(process.node) for process in lent]
 
 
-def _is_placed(process: _Process, member: Member | None) -> bool:
+def _is_fully_joined(process: _Process, member: Member | None) -> bool:
     """Return whether a shard is UP with its intended weight, and has received all its entries."""
     if member is None or process.state is not _State.SERVING:
         return False

@@ -69,18 +69,21 @@ def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
                 f"if this machine allows it, {REF} gets a dedicated file system that can really "
                 "be broken"
             )
+
         # This must come first: the kernel gives user namespaces only to single-threaded processes.
         disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)
         if disk is not None:
             stack.callback(disk.close)
+
         _warn_if_busy(narrator)
         port = stack.enter_context(reserved_ports(dev.port_offsets(3)))
         cluster = dev.plans(3, port, directory, SIZES)
-        _start(cluster, stack, narrator)
+        _start_nodes(cluster, stack, narrator)
         yield Show(cluster, disk, narrator)
 
 
 def _warn_if_busy(narrator: Narrator) -> None:
+    """Tell the user that the demo will be slow if the load exceeds the number of processors."""
     load = os.getloadavg()[0]
     processors = os.cpu_count() or 1
     if load > processors:
@@ -90,10 +93,16 @@ def _warn_if_busy(narrator: Narrator) -> None:
         )
 
 
-def _start(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> None:
-    nodes = Nodes(environ={k: v for k, v in os.environ.items() if not k.startswith("TIERCLUSTER_")})
+def _start_nodes(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> None:
+    """Start the nodes without the user's settings, and wait until they are serving."""
+    environ = {
+        name: value for name, value in os.environ.items() if not name.startswith("TIERCLUSTER_")
+    }
+    nodes = Nodes(environ=environ)
     stack.callback(nodes.stop_all)
+
     for plan in cluster:
-        narrator.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
+        pid = nodes.start(plan)
+        narrator.say(f"starting {plan.id} at {plan.listen}, process {pid}")
     nodes.wait_until_ready(cluster, READY_S)
     narrator.say("all three nodes are serving")

@@ -39,8 +39,8 @@ class FileSystem:
 
     how = "its ext4 file system was shut down, as in a disk failure (a new one will replace it)"
 
-    def __init__(self, where: Path, images: Path) -> None:
-        self._where = where
+    def __init__(self, mount_point: Path, images: Path) -> None:
+        self._mount_point = mount_point
         self._images = images
         self._number = 0
         self._mount_new()
@@ -50,17 +50,17 @@ class FileSystem:
         image = self._images / f"disk{self._number}.img"
         _run("truncate", "-s", _SIZE, str(image))
         _run("mkfs.ext4", "-q", str(image))
-        _run("mount", "-o", "loop", str(image), str(self._where))
+        _run("mount", "-o", "loop", str(image), str(self._mount_point))
 
     def break_(self) -> None:
-        shut_down_ext4(self._where)
+        shut_down_ext4(self._mount_point)
 
     def heal(self) -> None:
         self.close()
         self._mount_new()
 
     def close(self) -> None:
-        _run("umount", "--lazy", str(self._where))
+        _run("umount", "--lazy", str(self._mount_point))
 
 
 class MemoryDisk:
@@ -69,17 +69,17 @@ class MemoryDisk:
     how = "its disk (a tmpfs) was unmounted while the node was running (a new one will replace it)"
 
     def __init__(self, where: Path) -> None:
-        self._where = where
+        self._mount_point = where
         self.heal()
 
     def break_(self) -> None:
-        _run("umount", "--lazy", str(self._where))
+        _run("umount", "--lazy", str(self._mount_point))
 
     def heal(self) -> None:
-        _run("mount", "-t", "tmpfs", "-o", f"size={_SIZE}", "tmpfs", str(self._where))
+        _run("mount", "-t", "tmpfs", "-o", f"size={_SIZE}", "tmpfs", str(self._mount_point))
 
     def close(self) -> None:
-        if os.path.ismount(self._where):
+        if os.path.ismount(self._mount_point):
             self.break_()
 
 
@@ -112,7 +112,7 @@ def real_disk(where: Path, images: Path) -> Disk | None:
     if not HAS_MOUNT_NAMESPACES:
         return None
     where.mkdir(parents=True, exist_ok=True)
-    for make in (_as_root, _as_anybody):
+    for make in (_mount_ext4, _mount_tmpfs):
         try:
             return make(where, images)
         except (OSError, subprocess.CalledProcessError):
@@ -120,27 +120,29 @@ def real_disk(where: Path, images: Path) -> Disk | None:
     return None
 
 
-def _as_root(where: Path, images: Path) -> Disk:
-    if os.geteuid() != 0 or shutil.which("mkfs.ext4", path=_path()) is None:
+def _mount_ext4(where: Path, images: Path) -> Disk:
+    if os.geteuid() != 0 or shutil.which("mkfs.ext4", path=_search_path()) is None:
         raise PermissionError("no root, or no mkfs.ext4")
-    _own_mounts()
+    _isolate_mounts()
     return FileSystem(where, images)
 
 
-def _as_anybody(where: Path, images: Path) -> Disk:
-    _own_mounts()
+def _mount_tmpfs(where: Path, images: Path) -> Disk:
+    _isolate_mounts()
     return MemoryDisk(where)
 
 
-def _own_mounts() -> None:
+def _isolate_mounts() -> None:
     enter_mount_namespace()
     # Otherwise mounts made here would appear in the parent's namespace, too.
     _run("mount", "--make-rprivate", "/")
 
 
 def _run(*command: str) -> None:
-    subprocess.run(command, check=True, capture_output=True, env=os.environ | {"PATH": _path()})
+    subprocess.run(
+        command, check=True, capture_output=True, env=os.environ | {"PATH": _search_path()}
+    )
 
 
-def _path() -> str:
+def _search_path() -> str:
     return os.environ.get("PATH", os.defpath) + SBIN

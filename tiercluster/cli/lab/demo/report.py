@@ -47,14 +47,14 @@ class DemoTimes:
         """Return the seconds between the steps of the failover; None where a step is missing."""
         last = max(self.routed) if len(self.routed) == clients else None
         return {
-            "break_to_first_error": _between(self.broken, self.first_error),
-            "first_error_to_commit": _between(self.first_error, self.committed),
-            "first_error_to_last_client": _between(self.first_error, last),
-            "healed_to_enabled": _between(self.healed, self.enabled),
+            "break_to_first_error": _seconds_between(self.broken, self.first_error),
+            "first_error_to_commit": _seconds_between(self.first_error, self.committed),
+            "first_error_to_last_client": _seconds_between(self.first_error, last),
+            "healed_to_enabled": _seconds_between(self.healed, self.enabled),
         }
 
 
-def _between(start: float | None, end: float | None) -> float | None:
+def _seconds_between(start: float | None, end: float | None) -> float | None:
     return None if start is None or end is None else round(max(0.0, end - start), 4)
 
 
@@ -103,41 +103,43 @@ class DemoReport:
         return not self.problems()
 
     def problems(self) -> list[str]:
-        seen = self.total
+        """Return a message for each way in which the demo has failed; none if it succeeded."""
+        totals = self.total
         figures = self.moments.figures(self.clients)
         checks: Sequence[tuple[bool, str]] = (
-            (seen.reads == 0, "nothing was read"),
-            (seen.failed_reads > 0, f"{seen.failed_reads} reads failed"),
-            (seen.wrong > 0, f"{seen.wrong} reads were stale"),
+            (totals.reads == 0, "nothing was read"),
+            (totals.failed_reads > 0, f"{totals.failed_reads} reads failed"),
+            (totals.wrong > 0, f"{totals.wrong} reads were stale"),
             (self.costly.cheap_evicted == 0, "the disks were never full"),
             (self.costly.lost > 0, f"{self.costly.lost} costly results were lost"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
         )
-        return [text for wrong, text in checks if wrong]
+        return [message for has_failed, message in checks if has_failed]
 
     def document(self) -> dict[str, Any]:
         """Build the output of ``--json``."""
-        seen = self.total
+        totals = self.total
         return {
             "ok": self.is_good,
             "problems": self.problems(),
             "fault": {"ref": self.ref, "how": self.fault},
             "trace": {"name": "web07", "requests": self.trace_requests},
             "clients": self.clients,
-            "reads": seen.reads,
-            "writes": seen.writes + seen.failed_writes,
-            "failed_reads": seen.failed_reads,
-            "stale_reads": seen.wrong,
-            "failed_writes": seen.failed_writes,
+            "reads": totals.reads,
+            "writes": totals.writes + totals.failed_writes,
+            "failed_reads": totals.failed_reads,
+            "stale_reads": totals.wrong,
+            "failed_writes": totals.failed_writes,
             "costly_results": asdict(self.costly),
             "seconds": self.moments.figures(self.clients),
-            "phases": {name: self._phase(name) for name in PHASES},
+            "phases": {name: self._summarize_phase(name) for name in PHASES},
             "events": [event_to_json(event) for event in self.events],
         }
 
-    def _phase(self, name: str) -> dict[str, Any]:
+    def _summarize_phase(self, name: str) -> dict[str, Any]:
+        """Return the duration, throughput, hit ratio and read latencies of one phase."""
         tally = self.phases[name]
         seconds = self.phase_seconds[name]
         return {
@@ -157,12 +159,15 @@ def print_report(report: DemoReport) -> None:
         ("phase", "#seconds", "#reads", "#reads/s", "#hit ratio", "#p50", "#p99"),
         [_phase_row(name, document["phases"][name]) for name in PHASES],
     )
+
     click.echo()
-    print_table(("measured", "#"), _rows(report, document))
+    print_table(("measured", "#"), _measurement_rows(report, document))
     pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
     click.echo(f"\nEach client sent requests {pace};\nuse `tiercluster bench` to measure speed.")
+
     click.echo("\nRaft committed these changes to the tier map (`tiercluster events`):")
     print_events(report.events)
+
     click.echo()
     for problem in report.problems():
         click.echo(f"FAILED: {problem}")
@@ -172,6 +177,7 @@ def print_report(report: DemoReport) -> None:
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
+    """Format the measurements of one phase of the demo as a table row."""
     return (
         name,
         phase["seconds"],
@@ -183,7 +189,8 @@ def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
     )
 
 
-def _rows(report: DemoReport, document: dict[str, Any]) -> list[tuple[object, ...]]:
+def _measurement_rows(report: DemoReport, document: dict[str, Any]) -> list[tuple[object, ...]]:
+    """Return a label and a value for each count and each duration that the demo measured."""
     costly = report.costly
     counts: list[tuple[object, ...]] = [
         ("costly results kept with the disk out", f"{costly.kept_during} of {costly.stored}"),

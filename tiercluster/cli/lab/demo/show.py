@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import resources
+from typing import NamedTuple
 
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.lab.load import total
@@ -63,8 +64,10 @@ class Show:
     costly: CostlyResults = field(default_factory=lambda: CostlyResults(results.COSTLY))
 
     def run(self) -> DemoReport:
+        """Fill the cluster, break and repair a disk under load, and return the measurements."""
         addresses = ",".join(plan.listen for plan in self.cluster)
         requests = trace()[:REQUESTS]
+
         with (
             Admin(tuple(addresses.split(","))) as admin,
             Client(addresses, namespace="results", timeout=TIMEOUT_S) as client,
@@ -72,11 +75,13 @@ class Show:
             self._fill(client)
             with playing(addresses, self.stage, requests) as workers:
                 self.entered = monotonic()
-                moments, how = self._acts(admin, client, addresses, workers)
+                moments, how = self._run_phases(admin, client, addresses, workers)
             events = tuple(event for event in admin.events(0) if event.ref == str(REF))
-        phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
-        for error in [w.last_error for w in workers if w.last_error]:
-            self.narrator.say(f"client error: {error}")
+
+        phases = {name: total(worker.tallies[name] for worker in workers) for name in PHASES}
+        for worker in workers:
+            if worker.last_error:
+                self.narrator.say(f"client error: {worker.last_error}")
         return DemoReport(
             fault=how,
             ref=str(REF),
@@ -91,29 +96,37 @@ class Show:
 
     # --- the acts -------------------------------------------------------------------------------
 
-    def _acts(
+    def _run_phases(
         self, admin: Admin, client: Client, addresses: str, workers: Sequence[DemoClient]
     ) -> tuple[DemoTimes, str]:
+        """Warm up, and then measure the cluster before, during and after a disk failure.
+
+        Return the times of the failover's steps, and a description of how the disk was broken.
+        """
         self.narrator.say(f"{len(workers)} clients are replaying the trace once, to warm up")
         # A key's first request always misses, so the hit ratio is steady only after a whole pass.
         _wait_until(lambda: all(worker.is_through for worker in workers), WARM_UP_S)
-        self._enter("before")
+
+        self._enter_phase("before")
         self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
         time.sleep(STEADY_S)
+
         disk = self.disk or self._injected_disk(admin)
-        self._enter("during")
-        moments = self._break(admin, addresses, workers, disk)
+        self._enter_phase("during")
+        moments = self._break_disk(admin, addresses, workers, disk)
         heals_at = monotonic() + DURING_S
         self.costly = replace(self.costly, kept_during=self._count_costly(client))
         time.sleep(max(0.0, heals_at - monotonic()))
-        moments = self._heal(admin, moments, disk)
-        self._enter("after")
+        moments = self._repair_disk(admin, moments, disk)
+
+        self._enter_phase("after")
         time.sleep(STEADY_S)
-        self._enter("after")
+        self._enter_phase("after")  # Entering the phase again records its duration.
         self.costly = replace(self.costly, kept_after=self._count_costly(client))
         return moments, disk.how
 
     def _fill(self, client: Client) -> None:
+        """Store the sample results, and count how many cheap ones the full disks have evicted."""
         self.narrator.say(
             f"storing {results.COSTLY} results that took an hour each, "
             f"and then {results.CHEAP} cheap ones"
@@ -133,38 +146,56 @@ class Show:
             lambda: admin.fault(REF.node, str(REF.tier), "", 0.0, 0.0),
         )
 
-    def _break(
+    def _break_disk(
         self, admin: Admin, addresses: str, workers: Sequence[DemoClient], disk: Disk
     ) -> DemoTimes:
-        seen = admin.hello()
+        """Break the disk, and time how long the cluster and its clients take to fail over."""
+        map_before = admin.hello()
         self.stage.ref = str(REF)
         self.stage.watched = key_of(addresses, REF)
-        broken = monotonic()
+
+        broken_at = monotonic()
         disk.break_()
         self.narrator.say(f"BROKEN: {REF}: {disk.how}")
-        found = _wait_for_record(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
-        if found is None:
-            return DemoTimes(broken)
-        at, record = found
-        _wait_until(lambda: all(worker.routed_at is not None for worker in workers), NOTICE_S)
-        routed = tuple(w.routed_at for w in workers if w.routed_at is not None)
-        self.narrator.say(f"FAILED OVER: {REF} is {record.state}: {record.reason}")
-        self.narrator.say(f"{len(routed)} of {len(workers)} clients route around it")
-        return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
 
-    def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
-        healed = monotonic()
+        failover = _wait_for_record(
+            admin, map_before, lambda record: record.health is not Health.UP, FAILOVER_S
+        )
+        if failover is None:
+            return DemoTimes(broken=broken_at)
+
+        _wait_until(lambda: all(worker.routed_at is not None for worker in workers), NOTICE_S)
+        rerouted_at = tuple(worker.routed_at for worker in workers if worker.routed_at is not None)
+        self.narrator.say(
+            f"FAILED OVER: {REF} is {failover.record.state}: {failover.record.reason}"
+        )
+        self.narrator.say(f"{len(rerouted_at)} of {len(workers)} clients route around it")
+        return DemoTimes(
+            broken=broken_at,
+            first_error=first_error(admin, map_before.version, broken_at),
+            committed=failover.seen_at,
+            routed=rerouted_at,
+        )
+
+    def _repair_disk(self, admin: Admin, times: DemoTimes, disk: Disk) -> DemoTimes:
+        """Repair the disk, wait until its tier is back in service, and add both to ``times``."""
+        times = replace(times, healed=monotonic())
         disk.heal()
         self.narrator.say(f"HEALED: {REF}; its node is probing it")
-        if moments.committed is None:
-            return replace(moments, healed=healed)
-        found = _wait_for_record(admin, None, lambda r: r.state is TierState.UP, RETURN_S)
-        if found is None:
-            return replace(moments, healed=healed)
-        self.narrator.say(f"BACK: {REF} is UP: {found[1].reason}")
-        return replace(moments, healed=healed, enabled=found[0])
+        if times.committed is None:  # The tier never failed over.
+            return times
 
-    def _enter(self, phase: str) -> None:
+        recovery = _wait_for_record(
+            admin, None, lambda record: record.state is TierState.UP, RETURN_S
+        )
+        if recovery is None:
+            return times
+
+        self.narrator.say(f"BACK: {REF} is UP: {recovery.record.reason}")
+        return replace(times, enabled=recovery.seen_at)
+
+    def _enter_phase(self, phase: str) -> None:
+        """Add the elapsed time to the current phase, and begin the given phase."""
         now = monotonic()
         self.phase_seconds[self.stage.phase] += now - self.entered
         self.stage.phase = phase
@@ -186,22 +217,30 @@ def _wait_until(is_done: Callable[[], bool], timeout_s: float) -> None:
         time.sleep(0.01)
 
 
-def _wait_for_record(
-    admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], timeout_s: float
-) -> tuple[float, TierRecord] | None:
-    """Watch the tier map until ``done`` is true for the record of the tier that the demo breaks.
+class _Observation(NamedTuple):
+    """A tier's record in the tier map, and the monotonic time at which the demo saw it."""
 
-    Return the monotonic time and that record, or None after ``timeout_s``.
-    """
+    seen_at: float
+    record: TierRecord
+
+
+def _wait_for_record(
+    admin: Admin,
+    known_map: TierMap | None,
+    condition: Callable[[TierRecord], bool],
+    timeout_s: float,
+) -> _Observation | None:
+    """Watch the tier map until the demo's tier meets the condition; None after the timeout."""
     deadline = monotonic() + timeout_s
-    current = seen or admin.hello()
+    tier_map = known_map or admin.hello()
     while True:
-        record = current.record(REF)
-        if record is not None and done(record):
-            return monotonic(), record
+        record = tier_map.record(REF)
+        if record is not None and condition(record):
+            return _Observation(monotonic(), record)
         if monotonic() > deadline:
             return None
-        current = admin.watch(current.version, 1.0)
+
+        tier_map = admin.watch(tier_map.version, 1.0)
 
 
 def first_error(admin: Admin, since: int, broken: float) -> float:

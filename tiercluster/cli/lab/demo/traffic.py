@@ -68,7 +68,9 @@ class Database:
 
         ``min_version`` must have been taken before the read began.
         """
-        return not min_version <= value[0] <= self._versions.get(key, 1) or value[1] != text_of(key)
+        version, text = value
+        is_valid_version = min_version <= version <= self._versions.get(key, 1)
+        return not is_valid_version or text != text_of(key)
 
 
 def text_of(key: str) -> str:
@@ -87,10 +89,10 @@ def shares(trace: Iterable[str], players: int) -> list[list[str]]:
 
     All requests for the same key go to the same thread.
     """
-    dealt: list[list[str]] = [[] for _ in range(players)]
+    keys_by_player: list[list[str]] = [[] for _ in range(players)]
     for key in trace:
-        dealt[player_of(key, players)].append(key)
-    return dealt
+        keys_by_player[player_of(key, players)].append(key)
+    return keys_by_player
 
 
 @dataclass(slots=True)
@@ -129,18 +131,20 @@ class DemoClient(LoadClient):
     is_through: bool = False  # whether this client has finished its warm-up
 
     def steps(self) -> Iterator[None]:
-        draw = random.Random(7)
+        """Replay the keys forever, one per step. The auditor reads random keys instead."""
+        rng = random.Random(7)
         for count, key in enumerate(itertools.cycle(self.keys), 1):
             self.tally = self.tallies[self.stage.phase]
             self.is_through = self.is_auditor or count > len(self.keys)
             if self.is_auditor:
-                self._checked_read(draw.choice(self.keys))
+                self._checked_read(rng.choice(self.keys))
             else:
-                self._play(key, is_update=count % UPDATE_EACH == 0)
-            self._notice_route()
+                self._replay_request(key, is_update=count % UPDATE_EACH == 0)
+            self._detect_rerouting()
             yield
 
-    def _play(self, key: str, is_update: bool) -> None:
+    def _replay_request(self, key: str, is_update: bool) -> None:
+        """Read a key and fill the cache on a miss. For an update, change the row first."""
         if is_update:
             self._store(key, self.database.update(key))
         if not self._checked_read(key):
@@ -166,7 +170,8 @@ class DemoClient(LoadClient):
             if self.stopping.wait(TRY_AGAIN_S):
                 return
 
-    def _notice_route(self) -> None:
+    def _detect_rerouting(self) -> None:
+        """Record the time at which this client first routes around the broken tier."""
         stage = self.stage
         if self.routed_at is not None or not stage.watched:
             return
