@@ -1,6 +1,6 @@
-"""Opens a command's client, of a cluster or of a local cache.
+"""Opens the client through which a command uses a cluster or a local cache.
 
-Unlike `connections`, this imports nothing of a cluster, so commands with --local start quickly.
+Unlike `connections`, this module imports no cluster code, so commands with --local start quickly.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def connect(
     namespace: str,
     timeout_s: float,
 ) -> C:
-    """Create a client with whichever of two constructors the flags call for, as `open_client`."""
+    """Create a client with ``to_directory`` if --local was passed, or else with ``to_cluster``."""
     if invocation.local is None:
         create = partial(
             to_cluster,
@@ -53,7 +53,8 @@ def connect(
         )
     else:
         create = partial(to_directory, invocation.local, on_error="raise")
+
     try:
         return create(namespace=namespace, timeout=timeout_s)
-    except ValueError as error:  # invalid namespace or unreadable keys
+    except ValueError as error:  # The namespace is invalid, or the credentials are unreadable.
         raise Stop(Code.USAGE, str(error)) from error

@@ -47,12 +47,17 @@ def read_view(admin: Admin) -> View:
         TierclusterError: No member has supplied the tier map.
     """
     tier_map = admin.hello()
-    asked = {*tier_map.awaited, *(member.id for member in up_members(tier_map))}
-    return View(tier_map, read_statuses(admin, (m for m in tier_map.members if m.id in asked)))
+    awaited_ids = set(tier_map.awaited)
+    members_to_ask = [
+        member
+        for member in tier_map.members
+        if member.state is NodeState.UP or member.id in awaited_ids
+    ]
+    return View(tier_map, read_statuses(admin, members_to_ask))
 
 
 def up_members(tier_map: TierMap) -> list[Member]:
-    return [m for m in tier_map.members if m.state is NodeState.UP]
+    return [member for member in tier_map.members if member.state is NodeState.UP]
 
 
 def read_statuses(admin: Admin, members: Iterable[Member]) -> dict[str, NodeStatus]:
@@ -71,7 +76,12 @@ def read_statuses(admin: Admin, members: Iterable[Member]) -> dict[str, NodeStat
     members = list(members)
     if not members:
         return {}
-    raise_limit()  # each member costs five descriptors
+
+    raise_limit()  # The connection to each member needs five file descriptors.
     with ThreadPoolExecutor(min(MAX_CONCURRENT, len(members))) as pool:
         statuses = list(pool.map(status_of, members))
-    return {m.id: status for m, status in zip(members, statuses, strict=True) if status is not None}
+    return {
+        member.id: status
+        for member, status in zip(members, statuses, strict=True)
+        if status is not None
+    }

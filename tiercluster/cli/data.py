@@ -72,41 +72,51 @@ def get(
     """
     if to not in (None, "-"):
         raise click.UsageError(f"only - may follow the key, not {to!r}")
+
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if as_json:
-            click.echo(json.dumps(_item_document(key, _item(client, key))))
+            click.echo(json.dumps(_item_document(key, _fetch_item(client, key))))
             return
+
         try:
-            _stream_out(client, key)
+            _stream_to_stdout(client, key)
         except NotBytes as error:
-            small = error.encoded
-            value = ValueCodec("cbor").decode(*small) if small else _item(client, key).value
-            click.echo(_bytes(value), nl=False)
+            if error.encoded:  # A small value arrives with the error, which saves a second read.
+                value = ValueCodec("cbor").decode(*error.encoded)
+            else:
+                value = _fetch_item(client, key).value
+            click.echo(_encode_for_output(value), nl=False)
     click.echo(nl=to is None)
 
 
-def _item(client: Client, key: str) -> Item[Any]:
+def _fetch_item(client: Client, key: str) -> Item[Any]:
     item = client.gets(key)
     if item is None:
         raise Stop(Code.FAILED, f"{key} not found")
     return item
 
 
-def _stream_out(client: Client, key: str) -> None:
+def _stream_to_stdout(client: Client, key: str) -> None:
+    """Copy a binary value to stdout in pieces, with a progress bar if the value is large."""
     try:
         file = client.open(key)
     except KeyError:
         raise Stop(Code.FAILED, f"{key} not found") from None
+
     with file:
         size_bytes = file.seek(0, os.SEEK_END)
         _ = file.seek(0)
-        is_shown = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
+        show_progress = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
         pieces = iter(partial(file.read, PIECE_BYTES), b"")
-        _copy(pieces, partial(click.echo, nl=False), size_bytes, is_shown=is_shown)
+        _copy_pieces(pieces, partial(click.echo, nl=False), size_bytes, show_progress=show_progress)
 
 
-def _copy(
-    pieces: Iterable[bytes], write: Callable[[bytes], object], size_bytes: int, *, is_shown: bool
+def _copy_pieces(
+    pieces: Iterable[bytes],
+    write: Callable[[bytes], object],
+    size_bytes: int,
+    *,
+    show_progress: bool,
 ) -> None:
     """Pass each piece of a large value to ``write``.
 
@@ -114,54 +124,63 @@ def _copy(
         pieces: The consecutive pieces of the value.
         write: Writes a piece to the destination.
         size_bytes: The total size, or 0 if that is unknown.
-        is_shown: Whether to draw a progress bar, provided that stderr is a terminal.
+        show_progress: Whether to draw a progress bar, provided that stderr is a terminal.
     """
-    is_shown = is_shown and sys.stderr.isatty()
+    show_progress = show_progress and sys.stderr.isatty()
     done_bytes = 0
     try:
         for piece in pieces:
             write(piece)
             done_bytes += len(piece)
-            if is_shown:
-                click.echo(f"\r{_progress(done_bytes, size_bytes)}", nl=False, err=True)
+            if show_progress:
+                click.echo(f"\r{_format_progress(done_bytes, size_bytes)}", nl=False, err=True)
     finally:
-        if is_shown:
+        if show_progress:
             click.echo(err=True)
 
 
-def _progress(done_bytes: int, size_bytes: int) -> str:
+def _format_progress(done_bytes: int, size_bytes: int) -> str:
     """Format a progress bar, without rich, whose import would slow these commands down."""
-    if size_bytes < done_bytes:
-        return f"{done_bytes >> 20} MiB"
+    done_mib = done_bytes // 2**20
+    if size_bytes < done_bytes:  # The total size is unknown.
+        return f"{done_mib} MiB"
+
     bar = "#" * (BAR_WIDTH * done_bytes // size_bytes)
-    return f"[{bar:-<{BAR_WIDTH}}] {done_bytes >> 20} of {size_bytes >> 20} MiB"
+    return f"[{bar:-<{BAR_WIDTH}}] {done_mib} of {size_bytes // 2**20} MiB"
 
 
-def _bytes(value: Any) -> bytes:
+def _encode_for_output(value: Any) -> bytes:
+    """Return the bytes that `get` prints: bytes and text unchanged, and other values as JSON."""
     if isinstance(value, bytes):
         return value
-    text = value if isinstance(value, str) else json.dumps(_plain(value))
+    text = value if isinstance(value, str) else json.dumps(_to_json_value(value))
     return text.encode(errors="backslashreplace")  # JSON can hold half of a surrogate pair
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert a value to JSON types: bytes to base64, and whatever JSON lacks to text."""
     if isinstance(value, bytes):
         return {"base64": base64.b64encode(value).decode()}
     if isinstance(value, dict):
-        return {_name(name): _plain(inner) for name, inner in value.items()}
+        return {_to_json_key(name): _to_json_value(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_plain(inner) for inner in value]
+        return [_to_json_value(inner) for inner in value]
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
-    return value if isinstance(value, str | int | float | bool | None) else _text(value)
+    if isinstance(value, str | int | float | bool | None):
+        return value
+    return _describe_value(value)
 
 
-def _name(key: Any) -> str:
-    return json.dumps(_plain(key)) if isinstance(key, tuple | frozenset) else _text(key)
+def _to_json_key(key: Any) -> str:
+    return (
+        json.dumps(_to_json_value(key))
+        if isinstance(key, tuple | frozenset)
+        else _describe_value(key)
+    )
 
 
-def _text(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     """Format a scalar as text, and any other value only as its type and shape.
 
     Values come from untrusted writers. Printing even an empty array with the shape (999, 999, 999,
@@ -172,16 +191,18 @@ def _text(value: Any) -> str:
         # numpy and pandas cannot print all of their scalars, and raise errors of many classes.
         with suppress(Exception):
             return str(value)
+
     name = library_name(kind)
     shape = f" of shape {value.shape}" if name and hasattr(value, "shape") else ""
     return f"<{name or kind.__name__}{shape}>"
 
 
 def _item_document(key: str, item: Item[Any]) -> dict[str, Any]:
+    """Build the output of `get --json`. The TTL is None if the value never expires."""
     ttl = item.ttl if item.ttl is not None and math.isfinite(item.ttl) else None
     return {
         "key": key,
-        "value": _plain(item.value),
+        "value": _to_json_value(item.value),
         "version": item.version,
         "ttl": ttl,
         "tier": str(item.tier),
@@ -230,17 +251,18 @@ def set_(
       tiercluster set picture - < picture.png
       tiercluster set balance -- -5
     """
+    # Read one byte more than the limit, to find out whether the input has to be streamed.
     content = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1) if value == "-" else os.fsencode(value)
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if len(content) > MAX_VALUE_BYTES:
-            _stream_in(client, key, content, ttl, persist)
+            _stream_from_stdin(client, key, content, ttl, persist)
         elif not client.set(key, _text_or_bytes(content), ttl=ttl, persist=persist):
             raise Stop(
                 Code.FAILED, f"{key} was not stored: no tier on its owner can accept it right now"
             )
 
 
-def _stream_in(
+def _stream_from_stdin(
     client: Client, key: str, start: bytes, ttl: float | None, persist: bool | None
 ) -> None:
     """Store all of stdin as a large value, without holding the value in memory.
@@ -249,13 +271,16 @@ def _stream_in(
     ends with ValueTooLarge.
     """
     stdin = sys.stdin.buffer
-    size_bytes = 0
+    size_bytes = 0  # The size is known in advance only if stdin is a regular file.
     with suppress(OSError):
-        if S_ISREG((stat := os.fstat(stdin.fileno())).st_mode):
-            size_bytes = len(start) + max(stat.st_size - stdin.tell(), 0)
+        stat = os.fstat(stdin.fileno())
+        if S_ISREG(stat.st_mode):
+            unread_bytes = max(stat.st_size - stdin.tell(), 0)
+            size_bytes = len(start) + unread_bytes
     with client.open(key, "wb", ttl, size=size_bytes, persist=persist) as file:
-        pieces = chain((start,), iter(partial(stdin.read, PIECE_BYTES), b""))
-        _copy(pieces, file.write, size_bytes, is_shown=True)
+        remaining_pieces = iter(lambda: stdin.read(PIECE_BYTES), b"")
+        pieces = chain([start], remaining_pieces)
+        _copy_pieces(pieces, file.write, size_bytes, show_progress=True)
 
 
 def _text_or_bytes(content: bytes) -> str | bytes:
@@ -285,9 +310,11 @@ def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: 
     """
     if prefix and not key:  # as from a shell variable that is not set
         raise click.UsageError("the prefix is empty, and would match every key")
+
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if prefix:
-            click.echo(str(count := client.delete_prefix(key)))
+            count = client.delete_prefix(key)
+            click.echo(str(count))
             if not count and not namespace:
                 print_note(NO_KEYS)
         elif not client.delete(key):
@@ -311,14 +338,15 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
       tiercluster ttl greeting
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
-        left = client.ttl(key)
-    if left is None:
+        remaining_s = client.ttl(key)
+    if remaining_s is None:
         raise Stop(Code.NOT_FOUND, f"{key} not found")
-    expires = math.isfinite(left)
+
+    expires = math.isfinite(remaining_s)
     if as_json:
-        click.echo(json.dumps({"key": key, "ttl": left if expires else None}))
+        click.echo(json.dumps({"key": key, "ttl": remaining_s if expires else None}))
     else:
-        click.echo(f"{left:.3f}" if expires else "never")
+        click.echo(f"{remaining_s:.3f}" if expires else "never")
 
 
 @click.command()
@@ -384,15 +412,17 @@ def scan(
       tiercluster scan user: --limit 20
       tiercluster scan --json | jq -r .
     """
+    has_found_keys = False
     with open_client(invocation_of(ctx), namespace, timeout) as client:
-        key = None
         for key in client.scan(prefix, limit=limit):
-            click.echo(json.dumps(key) if as_json else _key_line(key))
-    if key is None and not namespace:
+            has_found_keys = True
+            click.echo(json.dumps(key) if as_json else _encode_key_for_output(key))
+
+    if not has_found_keys and not namespace:
         print_note(NO_KEYS)
 
 
-def _key_line(key: str) -> bytes:
+def _encode_key_for_output(key: str) -> bytes:
     """Encode a key for output: exactly for a pipe, but with escapes for a terminal.
 
     A terminal would interpret the control characters in a key.
@@ -413,6 +443,6 @@ def ping(ctx: click.Context, timeout: float, as_json: bool) -> None:
       tiercluster ping --cluster 10.0.0.1:7701
     """
     with open_client(invocation_of(ctx), "", timeout) as client:
-        client.ping()  # connects
+        client.ping()  # The first call includes the time to connect.
         seconds = client.ping()
     click.echo(json.dumps({"seconds": seconds}) if as_json else f"{seconds * 1000:.2f} ms")

@@ -57,7 +57,7 @@ def gateway(
       tiercluster gateway --listen 127.0.0.1:6379
     """
     password = _read_password(password_file) if password_file else b""
-    with _listener(listen, has_password=bool(password)) as listener:
+    with _open_listener(listen, has_password=bool(password)) as listener:
         invocation = invocation_of(ctx, creates=True)
         cache = connect(AsyncClient, async_local, invocation, namespace, timeout)
         asyncio.run(_serve(cache, listener, password))
@@ -70,38 +70,44 @@ def _read_password(file: Path) -> bytes:
     return lines[0]
 
 
-def _listener(address: str, *, has_password: bool) -> socket.socket:
+def _open_listener(address: str, *, has_password: bool) -> socket.socket:
+    """Open the listening socket. Without a password, only a loopback address is allowed."""
     try:
-        family, where = resolve(address)
-        if not has_password and not is_loopback(where[0]):
+        family, socket_address = resolve(address)
+        if not has_password and not is_loopback(socket_address[0]):
             raise Stop(
                 Code.REFUSED,
                 f"other machines can reach {address}, so the gateway needs a password: "
                 "pass --password-file FILE, or listen on 127.0.0.1",
             )
-        listener = socket.create_server(where, family=family)
+        listener = socket.create_server(socket_address, family=family)
     except OSError as error:
-        why = f"cannot listen on {address}: {error.strerror}; choose another --listen"
-        raise Stop(Code.FAILED, why) from error
-    # Connections inherit both options. Keepalive ends those whose machine has vanished.
+        message = f"cannot listen on {address}: {error.strerror}; choose another --listen"
+        raise Stop(Code.FAILED, message) from error
+
+    # Accepted connections inherit both options. Keepalive detects clients that have vanished.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     return listener
 
 
 async def _serve(cache: AsyncClient, listener: socket.socket, password: bytes) -> None:
-    stopped = asyncio.Event()
-    with suppress(NotImplementedError):  # on Windows, ctrl-c cancels this task instead
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    """Serve Redis clients until SIGINT or SIGTERM arrives."""
+    stop_requested = asyncio.Event()
+    with suppress(NotImplementedError):  # On Windows, Ctrl-C cancels this task instead.
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signal_number, stop_requested.set)
+
     async with cache:
         await cache.ping()
         async with serving(cache, listener, password, _max_connections()):
-            click.echo(f"ready redis://{join(*listener.getsockname()[:2])}")
-            await stopped.wait()
+            host, port, *_ = listener.getsockname()
+            click.echo(f"ready redis://{join(host, port)}")
+            await stop_requested.wait()
 
 
 def _max_connections() -> int:
+    """Raise the limit on open files if possible, and return how many connections it allows."""
     wanted = MAX_CONNECTIONS * FILES_PER_CONNECTION
     raise_open_file_limit(wanted)
     return min(open_file_limit() or wanted, wanted) // FILES_PER_CONNECTION

@@ -76,15 +76,17 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
         Stop: The local cache does not exist.
     """
     invocation = ctx.find_object(Invocation) or Invocation()
-    if PROXY_META in ctx.meta and LOCAL_META not in ctx.meta and invocation.local is None:
-        invocation = replace(invocation, proxy=ctx.meta[PROXY_META])
+
     if LOCAL_META in ctx.meta:
         if CLUSTER_META in ctx.meta or CREDENTIALS_META in ctx.meta:
             raise click.UsageError(
                 "--local cannot be combined with --cluster or --credentials", ctx
             )
         directory = _find_local(ctx.meta.pop(LOCAL_META), creates=creates)
-        ctx.obj = invocation = replace(invocation, local=directory, proxy=None)
+        invocation = replace(invocation, local=directory, proxy=None)
+        ctx.obj = invocation  # Later calls reuse the directory instead of looking it up again.
+    elif PROXY_META in ctx.meta and invocation.local is None:
+        invocation = replace(invocation, proxy=ctx.meta[PROXY_META])
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 
 
@@ -99,6 +101,6 @@ def _find_local(given: Path | None, *, creates: bool) -> Path:
     directory = EmbeddedStore.of(given).directory
     if not creates and not os.path.lexists(directory.name):
         advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
-        why = directory.foreign_cache_warning() or advice
-        raise Stop(Code.NOT_FOUND, f"no local cache found in {directory.parent}: {why}")
+        hint = directory.foreign_cache_warning() or advice
+        raise Stop(Code.NOT_FOUND, f"no local cache found in {directory.parent}: {hint}")
     return directory.parent

@@ -23,19 +23,27 @@ def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
 
     If the word after the flag is its directory, both are joined as ``--local=DIR``.
     """
-    at = position_of_local(words)
-    if at is None:
+    flag_index = position_of_local(words)
+    if flag_index is None:
         return words
-    end = _end_of_options(words)
-    flag = words[at]
-    before = words[:at]
-    after = words[at + 1 : end]
-    rest = words[end:]
-    if flag == FLAG and after and _is_directory(ctx, before, after[0], after[1:] + rest):
-        flag += f"={after.pop(0)}"
-    others = before + after
-    has_command = not all(word.startswith("-") for word in others)
-    return [*others, flag, *rest] if has_command else others + rest
+
+    options_end = _end_of_options(words)
+    flag = words[flag_index]
+    before = words[:flag_index]
+    after = words[flag_index + 1 : options_end]
+    literal_words = words[options_end:]  # "--" and everything that follows it
+
+    if flag == FLAG and after:
+        next_word, *later_words = after
+        if _is_cache_directory(ctx, before, next_word, later_words + literal_words):
+            flag = f"{FLAG}={next_word}"
+            after = later_words
+
+    other_words = before + after
+    has_command = any(not word.startswith("-") for word in other_words)
+    if not has_command:  # As in `tiercluster --local --help`, where the flag means nothing.
+        return other_words + literal_words
+    return [*other_words, flag, *literal_words]
 
 
 def position_of_local(words: list[str]) -> int | None:
@@ -48,17 +56,28 @@ def _end_of_options(words: list[str]) -> int:
     return words.index("--") if "--" in words else len(words)
 
 
-def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[str]) -> bool:
+def _is_cache_directory(ctx: click.Context, before: list[str], word: str, after: list[str]) -> bool:
+    """Return whether the ``word`` that follows --local is the directory of the cache.
+
+    ``before`` and ``after`` are the rest of the command line.
+    """
     if word.startswith("-"):
         return False
-    # An empty word, as from an unset variable, is refused later.
-    if not word or glob.glob("tiercluster-[0-9]*", root_dir=os.path.expanduser(word)):
+    if not word:  # Probably an unset shell variable, which is rejected later.
         return True
-    if not _is_complete(ctx, before + after):
+
+    contains_cache = bool(glob.glob("tiercluster-[0-9]*", root_dir=os.path.expanduser(word)))
+    if contains_cache:
+        return True
+
+    other_words = before + after
+    if not _is_complete_command(ctx, other_words):  # The command needs the word.
         return False
-    if _takes_no_argument(before + after):
+    if _takes_no_argument(other_words) or word.startswith(_PATH_STARTS):
         return True
-    return word.startswith(_PATH_STARTS) or not _is_complete(ctx, [*before, word, *after])
+
+    could_be_argument = _is_complete_command(ctx, [*before, word, *after])
+    return not could_be_argument
 
 
 def _takes_no_argument(words: list[str]) -> bool:
@@ -69,16 +88,31 @@ def _takes_no_argument(words: list[str]) -> bool:
     return words[0] == "status" or (words[0] == "clear" and "--all" in words)
 
 
-def _is_complete(ctx: click.Context, words: list[str]) -> bool:
+def _is_complete_command(ctx: click.Context, words: list[str]) -> bool:
     """Return whether the words name a command with the right number of arguments."""
+    # Descend through command groups, such as `tier`, until an actual command is reached.
     command = ctx.command
     while True:
-        inner = click.Context(command, resilient_parsing=True, help_option_names=["-h", "--help"])
-        given, words, _ = command.make_parser(inner).parse_args(list(words))
+        trial_ctx = click.Context(
+            command, resilient_parsing=True, help_option_names=["-h", "--help"]
+        )
+        values, words, _ = command.make_parser(trial_ctx).parse_args(list(words))
         if not isinstance(command, click.Group):
             break
-        if not words or (found := command.get_command(inner, words.pop(0))) is None:
+        if not words:
             return False
-        command = found
-    needed = [arg for arg in command.params if isinstance(arg, click.Argument) and arg.required]
-    return not words and all(isinstance(given.get(str(arg.name)), str | tuple) for arg in needed)
+
+        subcommand = command.get_command(trial_ctx, words.pop(0))
+        if subcommand is None:
+            return False
+        command = subcommand
+
+    required_arguments = [
+        str(param.name)
+        for param in command.params
+        if isinstance(param, click.Argument) and param.required
+    ]
+    has_all_arguments = all(
+        isinstance(values.get(name), str | tuple) for name in required_arguments
+    )
+    return has_all_arguments and not words

@@ -179,20 +179,26 @@ class RootGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that the first argument names, or suggest one if it is unknown."""
         name = args[0]
         if name in NODE_COMMANDS and not RUNS_NODES:
             raise Stop(Code.USAGE, NO_NODES)
-        if name in COMMANDS and position_of_local(args) is not None:
-            return name, _for_local_cache(name), args[1:]
+
+        has_local_flag = position_of_local(args) is not None
+        if name in COMMANDS and has_local_flag:
+            return name, _load_local_command(name), args[1:]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            ctx.fail(f"No such command {name!r}." + self._suggestion(name))
+            ctx.fail(f"No such command {name!r}." + self._suggest_command(name))
         return super().resolve_command(ctx, args)
 
-    def _suggestion(self, name: str) -> str:
-        if meant := [f"'{group} {name}'" for group in GROUPS_OF.get(name, ())]:
-            return f" Did you mean {' or '.join(meant)}?"
-        close = OTHER_NAMES.get(name) or correction(name, COMMANDS)
-        return f" Did you mean {close!r}?" if close else ""
+    def _suggest_command(self, name: str) -> str:
+        """Return a "Did you mean" sentence for an unknown command; empty if nothing is similar."""
+        if name in GROUPS_OF:
+            full_commands = [f"'{group} {name}'" for group in GROUPS_OF[name]]
+            return f" Did you mean {' or '.join(full_commands)}?"
+
+        similar_name = OTHER_NAMES.get(name) or correction(name, COMMANDS)
+        return f" Did you mean {similar_name!r}?" if similar_name else ""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
@@ -216,6 +222,7 @@ class RootGroup(click.Group):
             raise _ReaderLeft from error
 
     def _run(self, args: Sequence[str] | None, prog_name: str, extra: dict[str, Any]) -> int:
+        """Run the command, print any error as a single line, and return the exit code."""
         try:
             result = super().main(args, prog_name, **extra)
             sys.stdout.flush()
@@ -227,17 +234,20 @@ class RootGroup(click.Group):
             print_note(error.format_message())
             return Code.USAGE
         except click.ClickException as error:
-            return _print_error(_click_text(error), _click_code(error))
+            return _print_error(_format_click_error(error), _exit_code_of_click_error(error))
         except Exception as error:  # noqa: BLE001 - the last line before the user
-            return _failed(error)
+            return _report_exception(error)
         finally:
             _discard_unwritten_output()
+
         return result if isinstance(result, int) else 0
 
 
-def _for_local_cache(name: str) -> click.Command:
+def _load_local_command(name: str) -> click.Command:
+    """Load the --local variant of a command, or raise Stop if the command needs a cluster."""
     command = load(LOCAL_COMMANDS.get(name, COMMANDS[name]))
-    if not any(FLAG in param.opts for param in command.params):
+    accepts_local = any(FLAG in param.opts for param in command.params)
+    if not accepts_local:
         raise Stop(
             Code.USAGE,
             f"`tiercluster {name}` needs a cluster, so it does not take --local: a local cache is "
@@ -246,11 +256,12 @@ def _for_local_cache(name: str) -> click.Command:
     return command
 
 
-def _click_code(error: click.ClickException) -> int:
+def _exit_code_of_click_error(error: click.ClickException) -> int:
     return error.code if isinstance(error, Stop) else Code.USAGE
 
 
-def _click_text(error: click.ClickException) -> str:
+def _format_click_error(error: click.ClickException) -> str:
+    """Format a click error as one line. A usage error also points to the command's help."""
     text = one_line(error.format_message())
     if not isinstance(error, click.UsageError) or error.ctx is None:
         return text
@@ -259,14 +270,19 @@ def _click_text(error: click.ClickException) -> str:
     return f"{text.rstrip('.')}{end} See `{error.ctx.command_path} --help`"
 
 
-def _failed(error: Exception) -> int:
+def _report_exception(error: Exception) -> int:
+    """Print the exception that ended a command, and return the matching exit code."""
     if os.environ.get("TIERCLUSTER_DEBUG") == "1":
         traceback.print_exc()
+
     code = code_of(error)
     if code is not None:
-        return _print_error(one_line(str(error) + advice_on(error)) or type(error).__name__, code)
-    what = one_line(f"{type(error).__name__}: {error}")
-    return _print_error(f"unexpected {what}; please report it (TIERCLUSTER_DEBUG=1 shows more)", 1)
+        message = one_line(str(error) + advice_on(error))
+        return _print_error(message or type(error).__name__, code)
+
+    summary = one_line(f"{type(error).__name__}: {error}")
+    message = f"unexpected {summary}; please report it (TIERCLUSTER_DEBUG=1 shows more)"
+    return _print_error(message, 1)
 
 
 def _print_error(text: str, code: int) -> int:
@@ -279,13 +295,17 @@ def _open_standard_streams() -> None:
 
     `>&-` and some supervisors close them. The next file or socket would then take the descriptor.
     """
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
-        if getattr(sys, name) is None:
-            opened = os.open(os.devnull, os.O_RDWR)  # the lowest free descriptor
-            if opened != number:
-                os.dup2(opened, number)
-                os.close(opened)
-            setattr(sys, name, os.fdopen(number, "r" if number == 0 else "w", closefd=False))
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
+        if getattr(sys, name) is not None:
+            continue
+
+        null_descriptor = os.open(os.devnull, os.O_RDWR)  # This takes the lowest free number.
+        if null_descriptor != descriptor:
+            os.dup2(null_descriptor, descriptor)
+            os.close(null_descriptor)
+
+        mode = "r" if name == "stdin" else "w"
+        setattr(sys, name, os.fdopen(descriptor, mode, closefd=False))
 
 
 def _discard_unwritten_output() -> None:
@@ -330,17 +350,22 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait
     """
-    _resume_collections()
+    _resume_garbage_collection()
     if ctx.invoked_subcommand != "start":  # `start` first installs its handler for SIGHUP
         accept_reloads()
-    if proxy := os.environ.get("TIERCLUSTER_PROXY"):
+
+    # Flags take precedence over environment variables.
+    proxy = os.environ.get("TIERCLUSTER_PROXY")
+    if proxy:
         ctx.meta.setdefault(PROXY_META, proxy)
-    given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
     credentials = ctx.meta.pop(CREDENTIALS_META, None) or credentials_in(os.environ)
-    ctx.obj = given.at(cluster, Path(os.path.expanduser(credentials)) if credentials else None)
+    credentials_path = Path(os.path.expanduser(credentials)) if credentials else None
+
+    invocation = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
+    ctx.obj = invocation.at(cluster, credentials_path)
 
 
-def _resume_collections() -> None:
+def _resume_garbage_collection() -> None:
     """Turn the garbage collector back on, after the command's module has been imported.
 
     Imported objects live until exit, so they are frozen, and later collections skip them.
@@ -355,5 +380,5 @@ def main() -> None:
     defer_reloads()
     _open_standard_streams()
     print_unicode()
-    gc.disable()  # until `_resume_collections`: collections would slow the imports down
+    gc.disable()  # Collections would slow the imports down. `cli` turns them on again.
     cli(prog_name="tiercluster", windows_expand_args=False)  # "*" in a key names no files

@@ -71,16 +71,17 @@ class Location(click.Path):
 def size(most: int | None = None) -> Callable[[str], int]:
     """Return a parser for sizes such as ``4096`` or ``64MiB``, of at most ``most`` bytes."""
 
-    def read(text: str) -> int:
+    def parse(text: str) -> int:
         try:
-            found = parse_size(text)
+            size_bytes = parse_size(text)
         except ValueError as error:
             raise click.BadParameter(f"{error}.") from error
-        if most is not None and found > most:
-            raise click.BadParameter(f"{text} exceeds the maximum of {exact_size(most)}.")
-        return found
 
-    return read
+        if most is not None and size_bytes > most:
+            raise click.BadParameter(f"{text} exceeds the maximum of {exact_size(most)}.")
+        return size_bytes
+
+    return parse
 
 
 def lifetime(text: str) -> float:
@@ -97,17 +98,19 @@ def lifetime(text: str) -> float:
 def integer(text: str) -> int:
     """Parse a signed 64-bit integer, which is the range of a counter."""
     try:
-        found = int(text)
+        number = int(text)
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a whole number.") from None
-    if not -(2**63) <= found < 2**63:
+
+    if not -(2**63) <= number < 2**63:
         raise click.BadParameter(f"{text} does not fit in 64 bits.")
-    return found
+    return number
 
 
 def file_name(text: str) -> str:
     """Check that the name of a node or an application can be used to name its key files."""
-    if not text or text.startswith(".") or not all(c.isalnum() or c in "-_." for c in text):
+    has_valid_characters = all(char.isalnum() or char in "-_." for char in text)
+    if not text or text.startswith(".") or not has_valid_characters:
         raise click.BadParameter(
             f"{text!r} is not a valid name: use letters, digits, '-', '_' or '.'."
         )
@@ -137,13 +140,15 @@ def not_empty(text: str) -> str:
     return text
 
 
-def _keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+def _store_in_context(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+    """Store a connection flag's value in the click context, where `invocation_of` finds it."""
     if value is not None:
         ctx.meta[META[str(param.name)]] = value
     return value
 
 
-def _keep_local(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+def _store_local_in_context(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+    """Store the directory of --local in the click context; None means the default directory."""
     if value is not None:
         is_default = value == _NO_DIRECTORY
         ctx.meta[LOCAL_META] = None if is_default else Location().convert(value, param, ctx)
@@ -154,7 +159,7 @@ credentials_flag = click.option(
     type=Location(),
     metavar="DIR",
     expose_value=False,
-    callback=_keep,
+    callback=_store_in_context,
     help="Directory or token from `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
 )
 
@@ -164,7 +169,7 @@ proxy_flag = click.option(
     type=not_empty,
     metavar="URL",
     expose_value=False,
-    callback=_keep,
+    callback=_store_in_context,
     help="Connect through this proxy, as in socks5://localhost:1080. [env: TIERCLUSTER_PROXY]",
 )
 
@@ -177,7 +182,7 @@ def reach_cache(function: F) -> F:
         flag_value=_NO_DIRECTORY,
         metavar="[DIR]",
         expose_value=False,
-        callback=_keep_local,
+        callback=_store_local_in_context,
         help="Use the cache of tiercluster.local(), or of local(DIR), instead of a cluster.",
     )(function)
     return reach_cluster(function)
@@ -194,7 +199,7 @@ def reach_cluster(function: F) -> F:
         type=members,
         metavar="HOST:PORT[,HOST:PORT...]",
         expose_value=False,
-        callback=_keep,
+        callback=_store_in_context,
         help=(
             "Addresses of one or more members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]"
         ),
@@ -202,7 +207,7 @@ def reach_cluster(function: F) -> F:
 
 
 def wait_flags(function: F) -> F:
-    """Add --wait and --timeout."""
+    """Add the options --wait and --timeout to a command."""
     function = click.option(
         "--timeout",
         type=Seconds(min=0),

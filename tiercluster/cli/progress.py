@@ -21,12 +21,12 @@ class Bar:
     def show_fraction(self, stage: str, fraction: float) -> None:
         """Show how much of a stage is done."""
         self._display.update(
-            self._task_of(stage), completed=fraction, total=1 if fraction else None
+            self._enter_stage(stage), completed=fraction, total=1 if fraction else None
         )
 
     def counter(self, stage: str) -> Callable[[int], None]:
         """Begin a stage whose end is unknown. Return a function that adds to its count."""
-        task = self._task_of(stage)
+        task = self._enter_stage(stage)
         total = 0
 
         def add(count: int) -> None:
@@ -36,7 +36,8 @@ class Bar:
 
         return add
 
-    def _task_of(self, stage: str) -> TaskID:
+    def _enter_stage(self, stage: str) -> TaskID:
+        """Return the display's task for a stage, after replacing the task of any previous stage."""
         if stage != self._stage:
             self._display.remove_task(self._task)
             self._task = self._display.add_task(stage, total=None)

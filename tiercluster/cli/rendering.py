@@ -50,45 +50,50 @@ def console() -> Console:
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     """Build a table. Columns whose heading starts with ``#`` hold numbers and are right-aligned."""
-    made = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
+    result = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for heading in headings:
-        right = heading.startswith("#")
-        made.add_column(
+        is_numeric = heading.startswith("#")
+        result.add_column(
             heading.removeprefix("#").upper(),
-            justify="right" if right else "left",
-            no_wrap=_is_whole(heading),
+            justify="right" if is_numeric else "left",
+            no_wrap=_is_unbreakable(heading),
             overflow="fold",
         )
+
     for row in rows:
-        made.add_row(*(styled(value) for value in row))
-    return made
+        result.add_row(*(styled(value) for value in row))
+    return result
 
 
-def _widest(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
+def _minimum_width(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
     """Return the number of terminal columns that a `table` needs to keep every word whole."""
     width = 0
     for heading, *column in zip(headings, *rows, strict=True):
-        cells = [heading.removeprefix("#"), *map(str, column)]
-        texts = cells if _is_whole(heading) else [word for cell in cells for word in cell.split()]
-        width += max(map(len, texts)) + GAP
-    return width - GAP
+        cells = [heading.removeprefix("#"), *(str(value) for value in column)]
+        if _is_unbreakable(heading):
+            unbreakable_texts = cells
+        else:
+            unbreakable_texts = [word for cell in cells for word in cell.split()]
+        width += max(len(text) for text in unbreakable_texts) + GAP
+
+    return width - GAP  # There is no gap after the last column.
 
 
-def _is_whole(heading: str) -> bool:
+def _is_unbreakable(heading: str) -> bool:
     """Return whether the values in the column with this heading must never be wrapped."""
     return heading.startswith("#") or heading in ("ref", "id", "state", "machine")
 
 
 def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     """Lay out rows that are too wide for a table as blocks, with a line for each value."""
-    made = Table(box=None, pad_edge=False, show_header=False)
-    made.add_column(style="bold")
-    made.add_column(overflow="fold")
+    result = Table(box=None, pad_edge=False, show_header=False)
+    result.add_column(style="bold")
+    result.add_column(overflow="fold")
     for row in rows:
         for heading, value in zip(headings, row, strict=True):
-            made.add_row(heading.removeprefix("#"), styled(value))
-        made.add_row()
-    return made
+            result.add_row(heading.removeprefix("#"), styled(value))
+        result.add_row()
+    return result
 
 
 def styled(value: object) -> Text:
@@ -113,27 +118,35 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> No
     if len(rows) > MAX_FITTED_ROWS:
         _print_aligned(headings, rows)
     elif out.is_terminal:
-        fits = _widest(headings, rows) <= out.width
+        fits = _minimum_width(headings, rows) <= out.width
         out.print(table(headings, rows) if fits else records(headings, rows))
     else:
         print_lines(table(headings, rows))
 
 
 def _print_aligned(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    """Print a table by padding its cells, which is much faster than rich for many rows."""
     columns = []
     for heading, *values in zip(headings, *rows, strict=True):
         texts = [heading.removeprefix("#").upper(), *(styled(value).plain for value in values)]
-        width = max(map(cell_len, texts))
-        pad = str.rjust if heading.startswith("#") else str.ljust
-        columns.append([pad(text, width + len(text) - cell_len(text)) for text in texts])
+        # `cell_len` measures the width on a terminal, where some characters take two columns.
+        width = max(cell_len(text) for text in texts)
+        is_numeric = heading.startswith("#")
+
+        column = []
+        for text in texts:
+            padding = " " * (width - cell_len(text))
+            column.append(padding + text if is_numeric else text + padding)
+        columns.append(column)
+
     for cells in zip(*columns, strict=True):
         click.echo((" " * GAP).join(cells).rstrip())
 
 
-def print_lines(shown: RenderableType) -> None:
+def print_lines(renderable: RenderableType) -> None:
     """Print a table or text without trailing spaces, for a file or a pipe."""
     out = console()
     with out.capture() as captured:
-        out.print(shown)
+        out.print(renderable)
     for line in captured.get().splitlines():
         click.echo(line.rstrip())

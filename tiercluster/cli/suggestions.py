@@ -8,6 +8,7 @@ from difflib import SequenceMatcher, get_close_matches
 
 from .exit_codes import Code, Stop
 
+MAX_LISTED_NAMES = 30
 MAX_DIFFERENCE = 2  # characters that only one of two names has: one replaced, or two swapped
 
 
@@ -18,14 +19,18 @@ def correction(typed: str, known: Iterable[str]) -> str | None:
     is not a misspelling of n3.
     """
     typed = typed.lower()
-    near = {name.lower(): name for name in known if _is_typo(typed, name.lower())}
-    return next((near[name] for name in get_close_matches(typed, near, n=1)), None)
+    candidates = {name.lower(): name for name in known if _is_typo(typed, name.lower())}
+    best_matches = get_close_matches(typed, candidates, n=1)
+    return candidates[best_matches[0]] if best_matches else None
 
 
 def _is_typo(typed: str, name: str) -> bool:
-    common = sum(block.size for block in SequenceMatcher(None, typed, name).get_matching_blocks())
-    is_near = len(typed) + len(name) - 2 * common <= MAX_DIFFERENCE
-    return is_near and re.findall(r"\d+", typed) == re.findall(r"\d+", name)
+    """Return whether two names differ in only a few characters, and contain the same numbers."""
+    matching_blocks = SequenceMatcher(None, typed, name).get_matching_blocks()
+    shared_chars = sum(block.size for block in matching_blocks)
+    differing_chars = len(typed) + len(name) - 2 * shared_chars
+    has_same_numbers = re.findall(r"\d+", typed) == re.findall(r"\d+", name)
+    return differing_chars <= MAX_DIFFERENCE and has_same_numbers
 
 
 def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
@@ -37,7 +42,10 @@ def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
         known: The valid names.
     """
     names = list(known)
-    close = correction(name, names)
-    hint = f"did you mean {close}? " if close else ""
-    listed = ", ".join(names[:30]) + (", ..." if names[30:] else "") or "none"
+    suggestion = correction(name, names)
+    hint = f"did you mean {suggestion}? " if suggestion else ""
+
+    listed = ", ".join(names[:MAX_LISTED_NAMES]) or "none"
+    if len(names) > MAX_LISTED_NAMES:
+        listed += ", ..."
     return Stop(Code.NOT_FOUND, f"no {what} {name}: {hint}known: {listed}")

@@ -79,7 +79,7 @@ class BenchPlan:
         ]
 
     def _key_sources(self) -> list[Iterator[str]]:
-        """Return each worker's keys: its share of the trace, or else random Zipf-distributed keys."""
+        """Return each worker's keys: its share of the trace, or else Zipf-distributed keys."""
         workers = range(self.threads)
         if self.trace is not None:
             return [share(trace_keys(self.trace), worker, self.threads) for worker in workers]

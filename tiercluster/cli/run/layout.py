@@ -1,4 +1,4 @@
-"""Divides a machine among its shards (node processes), giving each an ID, ports, a disk and sizes.
+"""Divides a machine among its shards (node processes): each gets an ID, ports, a disk and sizes.
 
     node 0    ID      the ports        DATA             the vote, if there is one
     node k    ID.k    the ports + k    DATA/shards/k    non-voter

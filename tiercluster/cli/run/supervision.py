@@ -172,7 +172,7 @@ class _Process:
             and None while the process is not checked.
         http: The address of the running process's HTTP port, once known.
         error: The last error that the process has printed since its start.
-        has_joined: Whether the shard has joined the cluster. If so, only an operator can have removed
+        has_joined: Whether the shard has joined the cluster. If so, only an operator can remove
             it, and the supervisor does not undo that.
         has_loan: Whether the shard may still use the disk size of the whole machine.
         has_served: Whether the shard has been ready at least once.

@@ -48,9 +48,9 @@ class FileSystem:
     def _mount_new(self) -> None:
         self._number += 1
         image = self._images / f"disk{self._number}.img"
-        _run("truncate", "-s", _SIZE, str(image))
-        _run("mkfs.ext4", "-q", str(image))
-        _run("mount", "-o", "loop", str(image), str(self._mount_point))
+        _run(["truncate", "-s", _SIZE, str(image)])
+        _run(["mkfs.ext4", "-q", str(image)])
+        _run(["mount", "-o", "loop", str(image), str(self._mount_point)])
 
     def break_(self) -> None:
         shut_down_ext4(self._mount_point)
@@ -60,7 +60,7 @@ class FileSystem:
         self._mount_new()
 
     def close(self) -> None:
-        _run("umount", "--lazy", str(self._mount_point))
+        _run(["umount", "--lazy", str(self._mount_point)])
 
 
 class MemoryDisk:
@@ -73,10 +73,10 @@ class MemoryDisk:
         self.heal()
 
     def break_(self) -> None:
-        _run("umount", "--lazy", str(self._mount_point))
+        _run(["umount", "--lazy", str(self._mount_point)])
 
     def heal(self) -> None:
-        _run("mount", "-t", "tmpfs", "-o", f"size={_SIZE}", "tmpfs", str(self._mount_point))
+        _run(["mount", "-t", "tmpfs", "-o", f"size={_SIZE}", "tmpfs", str(self._mount_point)])
 
     def close(self) -> None:
         if os.path.ismount(self._mount_point):
@@ -135,10 +135,10 @@ def _mount_tmpfs(where: Path, images: Path) -> Disk:
 def _isolate_mounts() -> None:
     enter_mount_namespace()
     # Otherwise mounts made here would appear in the parent's namespace, too.
-    _run("mount", "--make-rprivate", "/")
+    _run(["mount", "--make-rprivate", "/"])
 
 
-def _run(*command: str) -> None:
+def _run(command: list[str]) -> None:
     subprocess.run(
         command, check=True, capture_output=True, env=os.environ | {"PATH": _search_path()}
     )
