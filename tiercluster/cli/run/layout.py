@@ -87,7 +87,9 @@ class Layout:
         used_disks = {self.record.disks[number] for number in range(self.count)}
         for path in self.settings.cold_dirs:
             if str(path) not in used_disks:
-                yield f"no shard uses {path}, because each keeps its current disk: increase --shards"
+                yield (
+                    f"no shard uses {path}, because each keeps its current disk: increase --shards"
+                )
 
 
 def count_of(settings: NodeSettings) -> int:

@@ -43,10 +43,11 @@ from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdDelayed, ColdFault
 from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox
-from tiercluster.node.common.jobs import Counters, Schedule, Turn, Work
+from tiercluster.node.common.jobs import Counters, Schedule, ScheduledJob, Work
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tier_index import COLD, HOT, WARM, TierIndex
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import Recovery, Sized
@@ -91,11 +92,10 @@ from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.slot_sizes import bytes_in_slots
 from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.cold import WholeDisk
-from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
-from tiercluster.tiermap import MapState, Tier, TierMap
+from tiercluster.tiermap import Tier
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
@@ -106,14 +106,13 @@ class ShardEngine:
 
     def __init__(self, settings: NodeSettings, process_id: str, now: float = 0.0) -> None:
         self._settings = settings
-        self._joined_in: tuple[str, str] | None = None  # the map's history at the last join
         self.view = view = MapView(settings.id, process_id, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
         self.background = BackgroundBudget()
         self.denials = Denials()
         self.tier_health = health = TierHealth(settings, view, outbox)
-        self._recovery = recovery = Recovery(settings, health, outbox)
+        self.recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
         deadline_s = settings.cold.deadline_s
         self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox)
@@ -121,7 +120,7 @@ class ShardEngine:
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
         self.sender = ReplicationSender(settings.id, outbox, store.ledger_index, store.change_log)
-        self._second_copies = SecondCopies(view)
+        self.second_copies = SecondCopies(view)
         # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
         self._build_entries(store)
         self._build_replication(view, store)
@@ -134,9 +133,9 @@ class ShardEngine:
         """Build what finds entries, and moves them between the tiers."""
         queue = self.cold_queue
         self.writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(store, self.writer, queue, self._recovery, self.sender)
+        self.tiering = tiering = Tiering(store, self.writer, queue, self.recovery, self.sender)
         self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
-        self._recovery.watch(self._sized, tiering.evict)
+        self.recovery.watch(self._sized, tiering.evict)
         self._second_chance = SecondChance(store, tiering, queue, self.writer)
         self._reads = BlockReads(store, queue)
         silent_s = self._settings.detector.down_after_s
@@ -157,10 +156,10 @@ class ShardEngine:
         lookup = self._lookup
         walk = self._walk
         budget = self.background
-        self._peering = Peering(view, store, state, sender)
+        self.peering = Peering(view, store, state, sender)
         self._checks = checks = Checks(store, self._versions, sender, self.peers, self.outbox)
-        intake = Intake(view, store, self.tiering, self._second_copies)
-        self._backfill = backfill = Backfill(
+        intake = Intake(view, store, self.tiering, self.second_copies)
+        self.backfill = backfill = Backfill(
             store, self.tiering, lookup, walk, self.replica_reads, sender, checks, budget, intake
         )
         self.returns = Returns(view, store, state, self.peers)
@@ -178,7 +177,7 @@ class ShardEngine:
             checks,
             intake,
             budget,
-            self._peering,
+            self.peering,
             self.visits,
         )
         self.reconciler = Reconciler(
@@ -190,7 +189,7 @@ class ShardEngine:
             sender,
             backfill,
             intake,
-            self._second_copies,
+            self.second_copies,
             self.peers,
             self.outbox,
             budget,
@@ -212,17 +211,17 @@ class ShardEngine:
         """Build what keeps persistent entries through restarts, and the verbs that depend on it."""
         queue = self.cold_queue
         outbox = self.outbox
-        self._headers = LedgerHeaders(store, self._peering, self.wall)
+        self.ledger_headers = LedgerHeaders(store, self.peering, self.wall)
         self.ledger_writer = LedgerWriter(
             view,
             store,
             queue,
-            self._recovery,
+            self.recovery,
             self._lookup,
             self.wall,
             outbox,
             self.background,
-            header=self._headers.make,
+            header=self.ledger_headers.make,
             is_starting=lambda: self.startup.is_undecided,
             on_evicted=self.reconciler.note_evicted,
             on_settled=self.receiver.report_commit,
@@ -237,7 +236,7 @@ class ShardEngine:
             self.replica_state,
             self.sender,
             self.receiver,
-            self._peering,
+            self.peering,
             self.ledger_writer,
         )
         self._restorer = Restorer(store, self._reads)
@@ -259,7 +258,7 @@ class ShardEngine:
             view,
             store,
             self.cold_queue,
-            self._recovery,
+            self.recovery,
             is_starting=lambda: self.startup.is_undecided,
             on_damage=lambda ids: self.parts.room.tell_lacking(ids),
         )
@@ -271,21 +270,21 @@ class ShardEngine:
             self.outbox,
             owner_of=self.replica_state.owner_of,
             usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
-            rule=self._second_copies,
+            rule=self.second_copies,
             background=self.background,
         )
         self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
-        self.losses = Losses(view, store, self.files, self.parts, self.background.lane())
+        self.losses = Losses(view, store, self.files, self.parts, self.background.throttle())
 
     def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
         """Build what watches the tiers, limits their use, and takes them out of service."""
         queue = self.cold_queue
-        lane = self.background.lane
+        throttle = self.background.throttle
         self._slow_disk = SlowDisk(view, queue, self.peers, self._settings.slowness)
         self.probes = Probes(
             store,
             queue,
-            self._recovery,
+            self.recovery,
             self._settings,
             self.outbox,
             self.ledger_writer,
@@ -293,14 +292,14 @@ class ShardEngine:
             before_probe=self.startup.before_probe,
             found_empty=self.startup.found_empty,
         )
-        self._routine = RoutineProbes(store, queue, self._recovery, self._settings)
-        self._readonly = ReadOnlyProber(store, queue, self._recovery, self._settings)
-        self._light_scrub = LightScrub(store, queue, self.files, lane())
+        self._routine = RoutineProbes(store, queue, self.recovery, self._settings)
+        self._readonly = ReadOnlyProber(store, queue, self.recovery, self._settings)
+        self._light_scrub = LightScrub(store, queue, self.files, throttle())
         self._deep_scrub = DeepScrub(
             store,
             queue,
             self.files,
-            lane(),
+            throttle(),
             self.wall,
             is_trusted=lambda: not self._routine.is_busy,
             now=now,
@@ -310,7 +309,7 @@ class ShardEngine:
         self._reclaimer = Reclaimer(
             store, self.parts, self.writer, self._second_chance, self.ledger_writer
         )
-        self._drains = Drains(
+        self.drains = Drains(
             view,
             store,
             self.tiering,
@@ -331,88 +330,16 @@ class ShardEngine:
             view.process_id,
             self.wall,
             self.startup,
-            self._headers,
+            self.ledger_headers,
             self.ledger_writer,
             self.outbox,
         )
-
-    # --- the map ----------------------------------------------------------------------------------
-
-    def use_map(self, state: MapState, now: float) -> None:
-        """Adopt a new tier map, and put this node's tiers into or out of service to match it."""
-        self.view.advance(state, now)
-        self.background.use_map(state.map)
-        self.store.use_map(state.map)
-        self.tier_health.update(now)
-        self._recovery.restore_recovered()
-        self._keep_disk_if_rejoined()
-        self.store.watch_tiers()
-        self._second_copies.use_map(now)
-        self.parts.extras.use_map()
-        self.parts.replicator.use_map()
-        self._drains.update(now)
-
-    def _keep_disk_if_rejoined(self) -> None:
-        """Keep the disk's entries when this process rejoins after it was voted out.
-
-        A node that restarts after a crash keeps them too. They may be stale, so they stay hidden
-        until their owners confirm them (`ReplicaState`).
-        """
-        view = self.view
-        was = view.previous.member(view.node)
-        if not view.incarnation or (was and was.incarnation == view.incarnation):
-            return
-        # After a forced reconfiguration, a version may name another value than the one on the disk.
-        history = view.map.founded, view.map.recovery
-        if history == self._joined_in and not self.store.is_sealed:
-            self.store.keep_disk()
-        self._joined_in = history
-
-    def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
-        """Update the slots that this node keeps, and its replication streams.
-
-        Args:
-            incarnation: This node's incarnation, from `SlotOwnership`.
-            changed: The set of owned slots may have changed.
-            now: The monotonic time.
-        """
-        tier_map = self.view.map
-        replica_state = self.replica_state
-        self.receiver.use_map(now)
-        holds_nothing = self.store.is_sealed or tier_map.is_stopped
-        is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
-        replica_state.note_time(now)
-        if changed or is_new_table:
-            mine = (self._settings.id,)
-            owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
-            self._peering.suspend()
-            self.store.set_slots(
-                tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
-            )
-            self.visits.bring(self.returns.use_map())
-        logs = self._peering.use_map(now)
-        self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
-        # The uncommitted suffix: first drop what is hidden, then send what is left in the
-        # slots that are now ours. What remains of previous owners after that is divergent.
-        self.receiver.use_min_epochs()
-        self.sender.send_uncommitted()
-        self.receiver.use_owners(now)
-        self.receiver.release_unchecked(now)
-        if is_new_table:
-            self._backfill.stop()
-            self.visits.use_holders()
-        self.peers.give_up(lambda node: node not in self.view.others_up, now)
-        self.quotas.use_map()
-        self.reconciler.use_map()
-        self.returns.tick(now)
-        self._headers.use_map(tier_map, replica_state.incarnation)
-        self.ledger_writer.tick(now)
 
     @property
     def is_fully_synced(self) -> bool:
         """Whether this node has all entries of its slots, and no drain may soon drop any."""
         self.store.watch_tiers()
-        return self.replica_state.is_fully_synced and not self._drains.may_drop_entries
+        return self.replica_state.is_fully_synced and not self.drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -489,11 +416,11 @@ class ShardEngine:
     def seal(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
         if not self.store.is_sealed:
-            unsettled = self._peering.seal()
+            unsettled = self.peering.seal()
             incarnation = self.replica_state.incarnation
             unreplicated = self.sender.unreplicated()
             self.shutdown.seal(self.view.map, incarnation, unreplicated, unsettled)
-            self._backfill.stop()
+            self.backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Begin to write the entries in memory to disk, after which the store is closed cleanly.
@@ -508,55 +435,57 @@ class ShardEngine:
 
     # --- background work --------------------------------------------------------------------------
 
-    def _list_jobs(self) -> tuple[Turn, ...]:
+    def _list_jobs(self) -> tuple[ScheduledJob, ...]:
         """List all background work, in the order of a tick. Comments say where that matters."""
         return (
             # First, all that can change which tiers are in service.
-            Turn(self.store.hot.faults),
-            Turn(self.store.warm.faults),
-            Turn(self._recovery),
-            Turn(self._readonly),
-            Turn(self.cold_queue, Work.WAIT, is_brief=True),
-            Turn(self._lookup, is_brief=True),  # after the queue, which may have ended its reads
-            Turn(self._routine, is_paused=self._would_probes_fail),
-            Turn(self._slow_disk, is_paused=self._would_probes_fail),
+            ScheduledJob(self.store.hot.faults),
+            ScheduledJob(self.store.warm.faults),
+            ScheduledJob(self.recovery),
+            ScheduledJob(self._readonly),
+            ScheduledJob(self.cold_queue, Work.WAIT, is_brief=True),
+            ScheduledJob(
+                self._lookup, is_brief=True
+            ),  # after the queue, which may have ended its reads
+            ScheduledJob(self._routine, is_paused=self._would_probes_fail),
+            ScheduledJob(self._slow_disk, is_paused=self._would_probes_fail),
             # The store notes which slots lack entries after those changes. All below rely on that.
-            Turn(self.store, is_brief=True),
-            Turn(self.startup),
-            Turn(self.ledger_writer, Work.APART),
-            Turn(self._reads),
-            Turn(self._purge),
-            Turn(self.peers, Work.TRANSFER, is_brief=True),
+            ScheduledJob(self.store, is_brief=True),
+            ScheduledJob(self.startup),
+            ScheduledJob(self.ledger_writer, Work.APART),
+            ScheduledJob(self._reads),
+            ScheduledJob(self._purge),
+            ScheduledJob(self.peers, Work.TRANSFER, is_brief=True),
             # Peering chooses the suspended rows that the restorer then shows.
-            Turn(self._peering),
-            Turn(self._restorer),
-            Turn(self.receiver, Work.REPAIR),
-            Turn(self.reconciler, Work.REPAIR, is_brief=True),
-            Turn(self._backfill, Work.REPAIR, is_brief=True),
+            ScheduledJob(self.peering),
+            ScheduledJob(self._restorer),
+            ScheduledJob(self.receiver, Work.REPAIR),
+            ScheduledJob(self.reconciler, Work.REPAIR, is_brief=True),
+            ScheduledJob(self.backfill, Work.REPAIR, is_brief=True),
             # The other holders are told of restored rows before a guest asks who has fetched them.
-            Turn(self.returns),
-            Turn(self.visits),
-            Turn(self._versions),
-            Turn(self.sender, Work.APART, is_brief=True),
-            Turn(self.auditor),
-            Turn(self.sweep),
-            Turn(self._census, is_paused=lambda now: self.shutdown.is_begun),
-            Turn(self.read_counts),
-            Turn(self.quotas),
-            Turn(self.parts.inliner, Work.WAIT, is_brief=True),
-            Turn(self.parts),
-            Turn(self._orphans),
-            Turn(self._light_scrub),
-            Turn(self._deep_scrub),
-            Turn(self.losses),
-            Turn(self._reclaimer),
-            Turn(self._drains),
+            ScheduledJob(self.returns),
+            ScheduledJob(self.visits),
+            ScheduledJob(self._versions),
+            ScheduledJob(self.sender, Work.APART, is_brief=True),
+            ScheduledJob(self.auditor),
+            ScheduledJob(self.sweep),
+            ScheduledJob(self._census, is_paused=lambda now: self.shutdown.is_begun),
+            ScheduledJob(self.read_counts),
+            ScheduledJob(self.quotas),
+            ScheduledJob(self.parts.inliner, Work.WAIT, is_brief=True),
+            ScheduledJob(self.parts),
+            ScheduledJob(self._orphans),
+            ScheduledJob(self._light_scrub),
+            ScheduledJob(self._deep_scrub),
+            ScheduledJob(self.losses),
+            ScheduledJob(self._reclaimer),
+            ScheduledJob(self.drains),
             # Entries get their second chance before the writes of a demotion can evict them.
-            Turn(self._second_chance),
-            Turn(self.tiering),
-            Turn(self.writer, Work.TRANSFER),
+            ScheduledJob(self._second_chance),
+            ScheduledJob(self.tiering),
+            ScheduledJob(self.writer, Work.TRANSFER),
             # Last, because it closes the store once the jobs above have written everything.
-            Turn(self.shutdown),
+            ScheduledJob(self.shutdown),
         )
 
     def _would_probes_fail(self, now: float) -> bool:
@@ -575,7 +504,7 @@ class ShardEngine:
     def stats(self, now: float) -> ShardStats:
         self.store.watch_tiers()
         return ShardStats(
-            tiers=tuple(self._tier_stats(place, now) for place in (HOT, WARM, COLD)),
+            tiers=tuple(self._tier_stats(tier_index, now) for tier_index in (HOT, WARM, COLD)),
             counters=(
                 *self.counters(),
                 *self._repair_counters(now),
@@ -606,21 +535,21 @@ class ShardEngine:
             return self.usage(now)
         return replace(self.usage(now), hot=self.read_counts.hot_keys(now), big=self._census.big)
 
-    def _tier_stats(self, place: int, now: float) -> TierStats:
+    def _tier_stats(self, tier_index: TierIndex, now: float) -> TierStats:
         store = self.store
         hits = list(self.verbs.hits)
         hits[COLD] += self.parts.hits
-        tier = self._sized[place]
+        tier = self._sized[tier_index]
         return TierStats(
-            entries=store.count(place) + (len(store.parts) if place == COLD else 0),
+            entries=store.count(tier_index) + (len(store.parts) if tier_index == COLD else 0),
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
-            hits=hits[place],
+            hits=hits[tier_index],
             # A lookup that ends in a later tier is a miss in this one.
-            misses=sum(hits[place + 1 :]) + self.verbs.misses,
-            note=self._recovery.note(place),
-            errors=self.tier_health.tiers[place].recent_errors(now),
-            waiting_share=self._slow_disk.waiting_share(now) if place == COLD else None,
+            misses=sum(hits[tier_index + 1 :]) + self.verbs.misses,
+            note=self.recovery.note(tier_index),
+            errors=self.tier_health.tiers[tier_index].recent_errors(now),
+            waiting_share=self._slow_disk.waiting_share(now) if tier_index == COLD else None,
         )
 
     @property
@@ -650,7 +579,7 @@ class ShardEngine:
         """
         store = self.store
         incomplete = store.completeness.incomplete
-        slots = store.kept if incomplete or self._backfill.is_busy else []
+        slots = store.kept if incomplete or self.backfill.is_busy else []
         complete = [slot for slot in slots if slot not in incomplete]
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete)),
