@@ -67,30 +67,35 @@ def advice_on(error: Exception) -> str:
     Returns:
         Text that starts with "; ", or an empty string if there is no advice.
     """
-    text = str(error)
-    if isinstance(error, errors.Unavailable) and "requires credentials" in text:
-        return (
-            "; pass the cluster's credentials with --credentials DIR, or, if it uses none, check "
-            "whether the node is too busy to accept connections"
-        )
-    if isinstance(error, errors.Unavailable) and "rejects these credentials" in text:
-        return (
-            "; they were revoked or rotated, they belong to another cluster, or this cluster uses "
-            "none and you should omit --credentials"
-        )
-    if isinstance(error, errors.Unavailable) and "no member reachable" in text:
-        return f"; {START_OR_NAME}{_OR_LOCAL if DEFAULT_CLUSTER in text else ''}"
-    if isinstance(error, errors.NoQuorum) and "a majority of the voters" in text:
-        return (
-            "; if they will not come back, run `tiercluster voter recover NODE` for one that runs"
-        )
-    if isinstance(error, errors.DeadlineExceeded) and "no response in time" in text:
-        return "; check the address, and that the machine is up"
-    if isinstance(error, errors.Refused) and "without --allow-faults" in text:
-        return "; to try it, run `tiercluster dev --allow-faults`"
-    if isinstance(error, errors.Unauthorized):
-        return "; pass the operator's credentials with --credentials DIR"
-    return ""
+    message = str(error)
+    match error:
+        case errors.Unavailable() if "requires credentials" in message:
+            return (
+                "; pass the cluster's credentials with --credentials DIR, or, if it uses none, "
+                "check whether the node is too busy to accept connections"
+            )
+        case errors.Unavailable() if "rejects these credentials" in message:
+            return (
+                "; they were revoked or rotated, they belong to another cluster, or this cluster "
+                "uses none and you should omit --credentials"
+            )
+        case errors.Unavailable() if "no member reachable" in message:
+            # A user who named no cluster may have meant the local cache.
+            local_hint = _OR_LOCAL if DEFAULT_CLUSTER in message else ""
+            return f"; {START_OR_NAME}{local_hint}"
+        case errors.NoQuorum() if "a majority of the voters" in message:
+            return (
+                "; if they will not come back, run `tiercluster voter recover NODE` for one that "
+                "runs"
+            )
+        case errors.DeadlineExceeded() if "no response in time" in message:
+            return "; check the address, and that the machine is up"
+        case errors.Refused() if "without --allow-faults" in message:
+            return "; to try it, run `tiercluster dev --allow-faults`"
+        case errors.Unauthorized():
+            return "; pass the operator's credentials with --credentials DIR"
+        case _:
+            return ""
 
 
 def print_note(text: str = "") -> None:

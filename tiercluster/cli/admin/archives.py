@@ -27,13 +27,14 @@ from tiercluster.values.labels import DEFAULT
 from tiercluster.values.signed import VARIABLE
 
 
-def _file(ctx: click.Context, param: click.Parameter, text: str) -> str:
+def _parse_archive_location(ctx: click.Context, param: click.Parameter, text: str) -> str:
+    """Validate the FILE argument, which is a path or a URL."""
     if text == "-":
         raise click.BadParameter("an archive cannot go through a pipe: name a file.")
     return text if is_url(text) else str(Location(readable=False).convert(text, param, ctx))
 
 
-file_argument = click.argument("file", callback=_file)
+file_argument = click.argument("file", callback=_parse_archive_location)
 
 
 @click.command()
@@ -82,12 +83,12 @@ def export(
       tiercluster export results.zip
     """
     with (
-        open_client(invocation_of(ctx), _own_namespace(), timeout) as client,
+        open_client(invocation_of(ctx), _namespace_from_env(), timeout) as client,
         progress_bar() as bar,
     ):
         assert isinstance(client, Client)
         with _as_usage_error():
-            done = export_archive(
+            result = export_archive(
                 client,
                 file,
                 functions=functions,
@@ -95,16 +96,17 @@ def export(
                 keys=keys,
                 progress=bar.show_fraction,
             )
+
     if as_json:
-        print_json(asdict(done))
-    size = short_size(done.size_bytes)
-    print_note(f"values exported to {redact(file)}: {done.values:,} ({size})")
-    if done.signed_pickles:
+        print_json(asdict(result))
+    size = short_size(result.size_bytes)
+    print_note(f"values exported to {redact(file)}: {result.values:,} ({size})")
+    if result.signed_pickles:
         print_note(
-            f"signed pickles among them: {done.signed_pickles:,}. Their secret is not in the "
+            f"signed pickles among them: {result.signed_pickles:,}. Their secret is not in the "
             f"archive: another user or machine needs the same {VARIABLE}, or --trust-pickles"
         )
-    for gap in done.gaps:
+    for gap in result.gaps:
         print_note(f"warning: {gap}")
 
 
@@ -156,30 +158,38 @@ def import_(
             importer = Importer(
                 client, archive, into=into, trust_pickles=trust_pickles, progress=bar.show_fraction
             )
-        done = importer.run()
+        result = importer.run()
+
     if as_json:
-        print_json({**asdict(done), "refused": done.refused})
-    _print_counts(done)
-    if done.refused:
-        code = Code.REFUSED if done.denied else Code.FAILED
-        raise Stop(code, f"values left out: {done.refused:,}; " + "; ".join(done.reasons))
+        print_json({**asdict(result), "refused": result.refused})
+    _print_counts(result)
+    if result.refused:
+        code = Code.REFUSED if result.denied else Code.FAILED
+        raise Stop(code, f"values left out: {result.refused:,}; " + "; ".join(result.reasons))
 
 
-def _print_counts(done: Imported) -> None:
-    counts = f"imported: {done.imported:,}, already there: {done.present:,}"
-    counts += f", expired: {done.expired:,}, refused: {done.refused:,}"
-    if done.refused:
-        counts += f" (untrusted pickles: {done.untrusted:,}, no room: {done.no_room:,}"
-        counts += f", no right: {done.denied:,})"
+def _print_counts(result: Imported) -> None:
+    """Print how many values were imported or skipped, and into which namespaces they went."""
+    counts = f"imported: {result.imported:,}, already there: {result.present:,}"
+    counts += f", expired: {result.expired:,}, refused: {result.refused:,}"
+    if result.refused:
+        counts += f" (untrusted pickles: {result.untrusted:,}, no room: {result.no_room:,}"
+        counts += f", no right: {result.denied:,})"
     print_note(counts)
-    if any(done.namespaces):
-        namespaces = [escape_unprintable(name) or DEFAULT for name in done.namespaces]
+
+    if any(result.namespaces):
+        namespaces = [escape_unprintable(name) or DEFAULT for name in result.namespaces]
         print_note(f"namespaces: {', '.join(namespaces)}")
-    if done.namespaces and (own := _own_namespace()) and own not in done.namespaces:
-        print_note(f"none went into your namespace {own}: for that, pass --into {own}")
+
+    user_namespace = _namespace_from_env()
+    if result.namespaces and user_namespace and user_namespace not in result.namespaces:
+        print_note(
+            f"none went into your namespace {user_namespace}: "
+            f"for that, pass --into {user_namespace}"
+        )
 
 
-def _own_namespace() -> str:
+def _namespace_from_env() -> str:
     return os.environ.get("TIERCLUSTER_NAMESPACE", "")
 
 

@@ -109,23 +109,28 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
       tiercluster check --warning 1 --critical 3 --timeout 10
     """
     limits = Limits(warning, critical)
-    answers: queue.SimpleQueue[tuple[CheckResult, str]] = queue.SimpleQueue()
     invocation = invocation_of(ctx)
+
+    # Query the cluster in a thread, so that the timeout applies even if a request hangs.
+    answers: queue.SimpleQueue[tuple[CheckResult, str]] = queue.SimpleQueue()
     thread = threading.Thread(
         target=lambda: answers.put(_check_cluster(invocation, limits)), daemon=True
     )
     thread.start()
+
     try:
-        found, figures = answers.get(timeout=timeout)
+        result, performance_data = answers.get(timeout=timeout)
     except queue.Empty:
         click.echo(line(CheckResult(PluginLevel.CRITICAL, f"no response within {timeout:g} s")))
         sys.stdout.flush()
         os._exit(PluginLevel.CRITICAL)  # a hung thread would block a normal exit
-    click.echo(line(found, figures))
-    ctx.exit(found.level)
+
+    click.echo(line(result, performance_data))
+    ctx.exit(result.level)
 
 
 def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult, str]:
+    """Return the check's result and its performance data. An error becomes a result, too."""
     try:
         view = fetch_view(invocation)
         return judged(view, limits), performance(view, limits)
@@ -133,62 +138,76 @@ def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult,
         return CheckResult(PluginLevel.UNKNOWN, str(error) + advice_on(error)), ""
     except TierclusterError as error:
         return CheckResult(PluginLevel.CRITICAL, str(error) + advice_on(error)), ""
-    except Exception as error:  # noqa: BLE001 - the thread's last line
+    except Exception as error:  # noqa: BLE001 - the outermost handler of this thread
         return CheckResult(PluginLevel.UNKNOWN, f"{type(error).__name__}: {error}"), ""
 
 
-def line(found: CheckResult, figures: str = "") -> str:
+def line(result: CheckResult, performance_data: str = "") -> str:
     """Format the line that Nagios reads: the status text, and then the performance data."""
-    text = one_line(found.text.replace("|", "/"))
-    return f"TIERCLUSTER {found.level.name} - {text}" + (f" | {figures}" if figures else "")
+    text = one_line(result.text.replace("|", "/"))  # "|" would start the performance data.
+    status = f"TIERCLUSTER {result.level.name} - {text}"
+    return f"{status} | {performance_data}" if performance_data else status
 
 
 def judged(view: View, limits: Limits) -> CheckResult:
     """Summarize the cluster's problems as their worst level, and a list of them by severity."""
-    of_tiers = limits.level(_out(view))
-    levels = (CheckResult(_level(finding, of_tiers), finding.text) for finding in findings(view))
-    found = sorted(levels, key=lambda result: -result.level)
-    if not found:
-        return CheckResult(
-            PluginLevel.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up"
-        )
-    return CheckResult(found[0].level, listed((result.text for result in found), MAX_LISTED, "; "))
+    tier_outage_level = limits.level(_count_tiers_out(view))
+    results = [
+        CheckResult(_plugin_level(finding, tier_outage_level), finding.text)
+        for finding in findings(view)
+    ]
+    if not results:
+        summary = f"{len(view.map.present)} nodes, {_count_tiers(view)} tiers up"
+        return CheckResult(PluginLevel.OK, summary)
+
+    results.sort(key=lambda result: result.level, reverse=True)
+    worst_level = results[0].level
+    messages = [result.text for result in results]
+    return CheckResult(worst_level, listed(messages, MAX_LISTED, "; "))
 
 
-def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:
+def _plugin_level(finding: Finding, tier_outage_level: PluginLevel) -> PluginLevel:
+    """Map a finding to a Nagios level. All outages of tiers and nodes share the given level."""
     if finding.kind in TIER_OUT or finding.kind is FindingKind.NODE_DOWN:
-        return of_tiers
+        return tier_outage_level
     if finding.level is health.Level.CRITICAL:
         return PluginLevel.CRITICAL
     return PluginLevel.OK if finding.level is health.Level.NOTE else PluginLevel.WARNING
 
 
-def _out(view: View) -> int:
+def _count_tiers_out(view: View) -> int:
     """Count the tiers that are out of service, apart from those that an operator has drained."""
-    found = findings(view)
-    down = {
-        node
-        for finding in found
-        if finding.kind is FindingKind.NODE_DOWN
-        for node in finding.subjects
-    }
-    with_nodes = (ref for ref, record in view.map.refs() if record.admin is not AdminState.OUT)
-    tiers = sum(len(finding.subjects) for finding in found if finding.kind in TIER_OUT)
-    return tiers + sum(ref.node in down for ref in with_nodes)
+    count = 0
+    down_nodes: set[str] = set()
+    for finding in findings(view):
+        if finding.kind in TIER_OUT:
+            count += len(finding.subjects)
+        if finding.kind is FindingKind.NODE_DOWN:
+            down_nodes.update(finding.subjects)
+
+    # When a node is down, so are all of its tiers.
+    for ref, record in view.map.refs():
+        if ref.node in down_nodes and record.admin is not AdminState.OUT:
+            count += 1
+    return count
 
 
-def _tiers(view: View) -> int:
+def _count_tiers(view: View) -> int:
     return sum(len(member.tiers) for member in view.map.present)
 
 
 def performance(view: View, limits: Limits) -> str:
     """Format the cluster's metrics for Nagios: ``name=value[unit];warning;critical;min;max``."""
     tiers = [tier for status in view.statuses.values() for tier in status.tiers]
+    slots_to_backfill = sum(view.backfill(node).slots for node in view.statuses)
+    values_at_risk = sum(view.values_at_risk(node) for node in view.statuses)
+    misses = sum(status.count("misses") for status in view.statuses.values())
+
     return (
-        f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
-        f"slots_to_backfill={sum(view.backfill(node).slots for node in view.statuses)} "
-        f"values_at_risk={sum(map(view.values_at_risk, view.statuses))} "
+        f"tiers_out={_count_tiers_out(view)};{limits.warning};{limits.critical};0;{_count_tiers(view)} "
+        f"slots_to_backfill={slots_to_backfill} "
+        f"values_at_risk={values_at_risk} "
         f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "
         f"hits={sum(tier.hits for tier in tiers)}c "
-        f"misses={sum(status.count('misses') for status in view.statuses.values())}c"
+        f"misses={misses}c"
     )

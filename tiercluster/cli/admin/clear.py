@@ -74,29 +74,34 @@ def clear(
       tiercluster clear --namespace experiments --yes
       tiercluster clear --all --local
     """
-    is_typed = ctx.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
+    has_namespace_flag = ctx.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
     if everything and (name is not None or namespace is not None):
         raise click.UsageError(
             "--all cannot be combined with a NAME, --namespace or TIERCLUSTER_NAMESPACE"
         )
-    if name is None and not (everything or is_typed):
+    if name is None and not (everything or has_namespace_flag):
         raise click.UsageError("say what to clear: a function's NAME, --namespace NAME, or --all")
     if namespace == "":  # as from an unset variable
         raise click.UsageError(
             f'--namespace must not be empty: for the keys without one, pass "{DEFAULT}"'
         )
+
     invocation = invocation_of(ctx)
 
-    def confirm(what: str) -> None:
-        if not (yes or invocation.local) and sys.stdin.isatty():
-            click.confirm(f"Clear {what} at {invocation.cluster}?", abort=True, err=True)
+    def confirm(description: str) -> None:
+        if not yes and invocation.local is None and sys.stdin.isatty():
+            click.confirm(f"Clear {description} at {invocation.cluster}?", abort=True, err=True)
 
-    own = "" if namespace is None or (is_typed and namespace == DEFAULT) else namespace
-    with open_client(invocation, own, CALL_S) as client:
+    if namespace is None or (has_namespace_flag and namespace == DEFAULT):
+        client_namespace = ""
+    else:
+        client_namespace = namespace
+
+    with open_client(invocation, client_namespace, CALL_S) as client:
         assert isinstance(client, Client)
         if name is not None:
-            function = _function(client, name, everywhere=namespace is None)
-            confirm(f"the results of {_described(function)}")
+            function = _find_function(client, name, everywhere=namespace is None)
+            confirm(f"the results of {_describe_function(function)}")
             delete = partial(_clear_function, client, function)
         elif everything:
             confirm("all namespaces")
@@ -104,27 +109,32 @@ def clear(
         else:
             confirm(f"the namespace {namespace!r}")
             delete = partial(_clear_namespace, client, api_of(client).space.name)
+
         with progress_bar() as bar:
             count = delete(bar.counter("deleting"))
         if as_json:
             print_json({"deleted": count})
         print_note(f"entries deleted: {count:,}")
+
         with progress_bar() as bar:
             bar.show_fraction("freeing the space", 0)
             _free_space(client, timeout)
 
 
-def _function(client: Client, name: str, *, everywhere: bool) -> ListedFunction:
+def _find_function(client: Client, name: str, *, everywhere: bool) -> ListedFunction:
+    """Return the cached function with this name, or raise Stop unless there is exactly one."""
     run = runner_of(client)
     with progress_bar() as bar:
-        found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
-    if len(found) > 1:
-        choices = ", ".join(map(_described, found))
+        listing = listing_of(client, bar, everywhere=everywhere)
+        matches = named(name, run(listing.functions()))
+
+    if len(matches) > 1:
+        choices = ", ".join(_describe_function(function) for function in matches)
         raise Stop(Code.USAGE, f"{name} may mean {choices}: give the full name or --namespace")
-    return found[0]
+    return matches[0]
 
 
-def _described(function: ListedFunction) -> str:
+def _describe_function(function: ListedFunction) -> str:
     namespace = escape_unprintable(function.namespace) or DEFAULT
     return f"{escape_unprintable(function.name)} in {namespace}"
 
@@ -142,7 +152,9 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
     run = runner_of(client)
     api = catalog.api_for(api_of(client), namespace)
     count: int = run(catalog.delete_namespace(api, on_keys))
-    run(scans.delete_prefix(catalog.api_for(api, api.space.tags().name), "", on_keys))
+
+    tags_api = catalog.api_for(api, api.space.tags().name)
+    run(scans.delete_prefix(tags_api, "", on_keys))
     return count
 
 
@@ -151,13 +163,16 @@ def _clear_all(client: Client, on_keys: scans.OnKeys) -> int:
 
 
 def _free_space(client: Client, timeout_s: float) -> None:
+    """Wait until the nodes have freed the disk space of deleted entries, or raise Stop."""
     if api_of(client).store.directory is not None:  # a local cache frees the space at once
         return
     from tiercluster.cluster.scans import free_space  # noqa: PLC0415 - not for --local
 
-    if busy := runner_of(client)(free_space(monotonic() + timeout_s)):
+    run = runner_of(client)
+    busy_nodes = run(free_space(monotonic() + timeout_s))
+    if busy_nodes:
         raise Stop(
             Code.TIMED_OUT,
-            f"the entries are deleted, but {', '.join(busy)} has not freed their space yet; it "
-            "will when it needs the room. `tiercluster status` shows whether its disk works",
+            f"the entries are deleted, but {', '.join(busy_nodes)} has not freed their space yet; "
+            "it will when it needs the room. `tiercluster status` shows whether its disk works",
         )

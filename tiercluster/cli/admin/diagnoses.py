@@ -33,10 +33,12 @@ class Diagnosis:
 
 def report(diagnoses: Iterable[Diagnosis], *, as_json: bool) -> Code:
     """Print the results of `doctor`'s checks, the worst first, and return the exit code."""
-    found = sorted(diagnoses, key=lambda line: LEVELS.index(line.level))
+    results = sorted(diagnoses, key=lambda result: LEVELS.index(result.level))
     if as_json:
-        print_json([asdict(line) for line in found])
+        print_json([asdict(result) for result in results])
     else:
-        rows = [(line.level, line.check, line.text, line.advice) for line in found]
+        rows = [(result.level, result.check, result.text, result.advice) for result in results]
         print_table(("result", "check", "found", "what to do"), rows)
-    return Code.FAILED if any(line.level == FAIL for line in found) else Code.DONE
+
+    has_failure = any(result.level == FAIL for result in results)
+    return Code.FAILED if has_failure else Code.DONE

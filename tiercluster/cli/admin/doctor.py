@@ -40,7 +40,10 @@ CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks dif
 LOSS_SHOWN_S = 7 * 86_400.0  # for how long a loss of values is reported
 FEW_FILES = 1024
 ENOUGH_FILES = 4096
-ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
+DRAIN_FINDINGS = (
+    FindingKind.DRAINING,
+    FindingKind.NODE_DRAINED,
+)  # these may be about all tiers of a node
 
 
 @click.command()
@@ -77,15 +80,21 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
 
 
 def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
-    raise_limit()  # as a node does
+    """Run all checks: of the local node's settings, of this machine, and of the cluster."""
+    raise_limit()  # A node raises its limit on open files too, so check the raised limit.
+
     with open_admin(invocation) as admin:
-        of_cluster = list(_reach_cluster(invocation, admin))
-        responds = any((result.check, result.level) == ("cluster", OK) for result in of_cluster)
+        cluster_results = list(_query_and_diagnose_cluster(invocation, admin))
+        responds = any(
+            result.check == "cluster" and result.level == OK for result in cluster_results
+        )
         if RUNS_NODES:
             yield from _diagnose_settings(file, invocation, admin, cluster_responds=responds)
-    if limit := open_file_limit():
+
+    limit = open_file_limit()
+    if limit:
         yield file_limit(limit)
-    yield from of_cluster
+    yield from cluster_results
 
 
 def _diagnose_settings(
@@ -96,26 +105,30 @@ def _diagnose_settings(
     If the user gave no configuration, the defaults are checked only when no cluster responds. They
     say nothing about a running cluster, but may explain why none has started.
     """
-    environ = {k: v for k, v in os.environ.items() if not (k == VARIABLE and is_line(v))}
+    environ = dict(os.environ)
+    if VARIABLE in environ and is_line(environ[VARIABLE]):
+        del environ[VARIABLE]  # A token holds a client's credentials, never a node's.
     try:
         effective = load(file, environ)
     except ConfigError as error:
         for problem in error.problems:
             yield Diagnosis(FAIL, "configuration", problem, "fix the configuration")
         return
+
     given = {name for name, origin in effective.origins.items() if origin != "default"}
     describes_node = file or given - {"credentials"}  # operators set that variable, too
     if cluster_responds and not describes_node:
         yield Diagnosis(OK, "configuration", "none given; to check a node's, pass --config FILE")
         return
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
-    # The credentials of this command may be an application's, also if a variable names them. They
-    # are checked as the node's only if nothing but variables describes the node.
+
+    # The credentials in the environment may belong to an application. Treat them as the node's
+    # only if the node is configured entirely through environment variables.
     settings = effective.settings
     if file or not describes_node:
-        others = {k: v for k, v in os.environ.items() if k != VARIABLE}
+        environ.pop(VARIABLE, None)
         with suppress(ConfigError):
-            settings = load(file, others).settings
+            settings = load(file, environ).settings
     for diagnosis in diagnose_host(settings, admin):
         if diagnosis.check == "credentials" and invocation.credentials and not settings.credentials:
             advice = "set them there, or pass them to `start` too"
@@ -138,22 +151,26 @@ def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
         yield Diagnosis(
             FAIL, problem.check, problem.text, problem.advice or "fix this, or `start` will fail"
         )
-    failed = {problem.check for problem in problems}
-    if "data" not in failed:
-        yield _directory(settings.data, "data")
+
+    failed_checks = {problem.check for problem in problems}
+    if "data" not in failed_checks:
+        yield _diagnose_directory(settings.data, "data")
     for node in preflight.nodes_of(settings) or [settings]:
         if node.cold_dirs:
-            yield _directory(node.cold_directory, "cold_dir")
-    if settings.map and "etcd secrets" not in failed:  # it would send the password unencrypted
-        yield _etcd(settings)
-    running = status.id if status else ""
+            yield _diagnose_directory(node.cold_directory, "cold_dir")
+    # With faulty secrets, the check could send the password to etcd unencrypted.
+    if settings.map and "etcd secrets" not in failed_checks:
+        yield _diagnose_etcd(settings)
+
+    running_node = status.id if status else None
     for port in preflight.ports(settings):
-        is_first = port.node in ("", settings.id)
-        name = port.name if is_first else f"{port.name} of {port.node}"
-        yield _port(name, port.address, running)
+        is_first_shard = port.node in ("", settings.id)
+        name = port.name if is_first_shard else f"{port.name} of {port.node}"
+        yield _diagnose_port(name, port.address, running_node)
 
 
-def _etcd(settings: NodeSettings) -> Diagnosis:
+def _diagnose_etcd(settings: NodeSettings) -> Diagnosis:
+    """Check that the etcd cluster which stores the tier map can be read."""
     location = EtcdLocation.parse(settings.map)
     gateway = EtcdClient(location, settings.map_secrets)
     try:
@@ -166,13 +183,18 @@ def _etcd(settings: NodeSettings) -> Diagnosis:
     return Diagnosis(OK, "etcd", f"{', '.join(location.endpoints)}: readable")
 
 
-def _directory(directory: Path, setting: str) -> Diagnosis:
+def _diagnose_directory(directory: Path, setting: str) -> Diagnosis:
+    """Check that a directory is writable, or can be created. ``setting`` names it in messages."""
     existing = directory
     flag = f"--{setting.replace('_', '-')}"
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             directory.stat()  # since Python 3.14, `exists` hides all other errors too
-        existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
+
+        # The directory may not have been created yet, so test its nearest existing parent.
+        existing = next(
+            path for path in (directory, *directory.absolute().parents) if path.exists()
+        )
         if not existing.is_dir():
             return Diagnosis(
                 FAIL, setting, f"{existing} is not a directory", f"pass another {flag} DIR"
@@ -184,29 +206,35 @@ def _directory(directory: Path, setting: str) -> Diagnosis:
         return Diagnosis(
             FAIL, setting, text, f"give the node's user write access, or change {flag}"
         )
-    word = "is writable" if existing == directory else "can be created"
-    return Diagnosis(OK, setting, f"{directory} {word}")
+
+    verdict = "is writable" if existing == directory else "can be created"
+    return Diagnosis(OK, setting, f"{directory} {verdict}")
 
 
-def _status_at(admin: Admin, where: str) -> NodeStatus | None:
+def _status_at(admin: Admin, address: str) -> NodeStatus | None:
     """Return the status of the node that answers at this address; None if no node does."""
     try:
-        return admin.status_of(where)
+        return admin.status_of(address)
     except TierclusterError:
         return None
 
 
-def _port(name: str, where: str, running: str) -> Diagnosis:
-    problem = port_problem(where)
+def _diagnose_port(name: str, address: str, running_node: str | None) -> Diagnosis:
+    """Check that a port is free. It may be in use if the configured node is already running."""
+    check = f"port {name}"
+    problem = port_problem(address)
     if not problem:
-        return Diagnosis(OK, f"port {name}", f"{where} is free")
-    if running:
-        return Diagnosis(OK, f"port {name}", f"{where} is in use; node {running} runs here")
+        return Diagnosis(OK, check, f"{address} is free")
+    if running_node:
+        return Diagnosis(OK, check, f"{address} is in use; node {running_node} runs here")
+
+    cause, _, _ = problem.partition(";")
     advice = "if the node is running, check --credentials; else free the port or choose another"
-    return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
+    return Diagnosis(FAIL, check, f"{address}: {cause}", advice)
 
 
-def _reach_cluster(invocation: Invocation, admin: Admin) -> Iterator[Diagnosis]:
+def _query_and_diagnose_cluster(invocation: Invocation, admin: Admin) -> Iterator[Diagnosis]:
+    """Check that the cluster responds at each given address, and then check its health."""
     try:
         view = read_view(admin)
         events = admin.events(0)
@@ -216,14 +244,17 @@ def _reach_cluster(invocation: Invocation, admin: Admin) -> Iterator[Diagnosis]:
             advice = "install the same version of tiercluster here and on the nodes"
         yield Diagnosis(FAIL, "cluster", str(error), advice)
         return
+
     tier_map = view.map
-    members = {member.address for member in tier_map.members}
-    for where in invocation.addresses:
-        if where not in members and _status_at(admin, where) is None:
+    member_addresses = {member.address for member in tier_map.members}
+    for address in invocation.addresses:
+        if address not in member_addresses and _status_at(admin, address) is None:
             advice = "remove it from --cluster, or check that machine"
-            yield Diagnosis(WARN, "cluster", f"no response from {where}", advice)
+            yield Diagnosis(WARN, "cluster", f"no response from {address}", advice)
+
     count = len(tier_map.present)
-    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {count} member{'' if count == 1 else 's'}")
+    noun = "member" if count == 1 else "members"
+    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {count} {noun}")
     yield from diagnose_cluster(view, events, time.time())
 
 
@@ -241,18 +272,22 @@ def file_limit(limit: int) -> Diagnosis:
 
 def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterator[Diagnosis]:
     """Yield the results of all checks of a reachable cluster. ``now`` is a Unix time."""
-    well = _texts_if_well(view)
+    passed_checks = _healthy_messages(view)
     for finding in findings(view):
         check = RULES[finding.kind].topic.format(finding.subject)
-        well.pop(check, None)
+        passed_checks.pop(check, None)
         level = FAIL if finding.level >= Level.FAILURE else WARN
         yield Diagnosis(level, check, finding.text, finding.advice)
-    yield from (Diagnosis(OK, check, text) for check, text in well.items())
-    yield from _earlier_losses(view, events, now)
-    yield _clock(events, now)
+
+    for check, text in passed_checks.items():
+        yield Diagnosis(OK, check, text)
+    yield from _diagnose_earlier_losses(view, events, now)
+    yield _diagnose_clock(events, now)
 
 
-def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
+def _diagnose_earlier_losses(
+    view: View, events: Iterable[Event], now: float
+) -> Iterator[Diagnosis]:
     """Warn of recent losses of values that only the cluster's event history remembers.
 
     A node reports its own losses, but forgets them when it restarts.
@@ -266,36 +301,32 @@ def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator
             yield Diagnosis(WARN, check, event.reason, advice)
 
 
-def _texts_if_well(view: View) -> dict[str, str]:
+def _healthy_messages(view: View) -> dict[str, str]:
     """Return the message to print for each check, in case that check has found no problem."""
-    found = findings(view)
-    sick = {
-        node
-        for finding in found
-        if "/" in finding.subject or finding.kind in ASIDE
-        for node in finding.nodes
-    }
-    named = {
-        node
-        for finding in found
-        if RULES[finding.kind].topic == "node {}"
-        for node in finding.nodes
-    }
-    well = (
-        machine for machine in machines(view.map) if named.isdisjoint(m.id for m in machine.members)
-    )
-    texts = {
-        "quorum": f"yes, leader {view.leader or 'unknown'}",
-        **{f"node {machine.name}": "UP and serving" for machine in well},
-        "map version": f"{view.map.version} on all nodes",
-        "agreement": "the tier maps match, and no stale replica was found",
-    }
-    if sound := sorted(view.statuses.keys() - sick):
-        texts["tiers"] = f"all in service on {listed(sound)}"
-    return texts
+    nodes_with_tier_problems: set[str] = set()
+    nodes_with_problems: set[str] = set()
+    for finding in findings(view):
+        is_about_tier = "/" in finding.subject  # such as "n2/cold"
+        if is_about_tier or finding.kind in DRAIN_FINDINGS:
+            nodes_with_tier_problems.update(finding.nodes)
+        if RULES[finding.kind].topic == "node {}":
+            nodes_with_problems.update(finding.nodes)
+
+    messages = {"quorum": f"yes, leader {view.leader or 'unknown'}"}
+    for machine in machines(view.map):
+        if not any(member.id in nodes_with_problems for member in machine.members):
+            messages[f"node {machine.name}"] = "UP and serving"
+    messages["map version"] = f"{view.map.version} on all nodes"
+    messages["agreement"] = "the tier maps match, and no stale replica was found"
+
+    nodes_with_healthy_tiers = sorted(view.statuses.keys() - nodes_with_tier_problems)
+    if nodes_with_healthy_tiers:
+        messages["tiers"] = f"all in service on {listed(nodes_with_healthy_tiers)}"
+    return messages
 
 
-def _clock(events: Iterable[Event], now: float) -> Diagnosis:
+def _diagnose_clock(events: Iterable[Event], now: float) -> Diagnosis:
+    """Warn if an event is dated in the future, which means that the machines' clocks differ."""
     latest = max(events, key=lambda event: event.time, default=None)
     ahead = latest.time - now if latest else 0.0
     if latest is None or ahead < CLOCK_AHEAD_S:

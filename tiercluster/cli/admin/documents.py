@@ -34,17 +34,19 @@ def reason_of(member: Member, record: TierRecord) -> str:
 
 def cluster_document(view: View, only: Sequence[Member] | None = None) -> dict[str, Any]:
     """Build the output of `status --json`, for the members in ``only`` or else for all."""
+    repair = view.repair
     return {
         "cluster": view.map.cluster,
         "version": view.version,
         "leader": view.leader,
         "quorum": view.has_quorum,
-        "repair": repair.document() if (repair := view.repair) else None,
+        "repair": repair.document() if repair else None,
         "nodes": [node_document(view, member) for member in only or view.map.present],
     }
 
 
 def node_document(view: View, member: Member) -> dict[str, Any]:
+    """Describe a node and its tiers for `status --json`."""
     return {
         "id": member.id,
         "state": str(member.state),
@@ -56,6 +58,7 @@ def node_document(view: View, member: Member) -> dict[str, Any]:
 
 
 def tier_document(view: View, member: Member, record: TierRecord) -> dict[str, Any]:
+    """Describe the state and the statistics of one tier, for JSON output."""
     report = view.tier(member.id, record.tier)
     return {
         "ref": str(TierRef(member.id, record.tier)),
@@ -76,14 +79,15 @@ def tier_list_document(view: View) -> list[dict[str, Any]]:
         {
             **tier_document(view, member, record),
             "reason": reason_of(member, record),
-            "since_version": _since(member, record),
+            "since_version": _state_since_version(member, record),
         }
         for member in view.map.present
         for record in member.tiers
     ]
 
 
-def _since(member: Member, record: TierRecord) -> int:
+def _state_since_version(member: Member, record: TierRecord) -> int:
+    """Return the map version at which a tier got its effective state (see `state_of`)."""
     if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.since_version
     return member.since_version
@@ -103,7 +107,7 @@ def node_list_document(view: View) -> list[dict[str, Any]]:
             "reason": member.reason,
             "since_version": member.since_version,
             "unreachable_by": list(member.unreachable_by),
-            "tiers": {str(r.tier): str(state_of(member, r)) for r in member.tiers},
+            "tiers": {str(record.tier): str(state_of(member, record)) for record in member.tiers},
         }
         for member in view.map.present
     ]
@@ -131,29 +135,40 @@ class Sums:
 
 
 def sums_of(view: View, machine: Machine) -> Sums:
-    up = [m for m in machine.members if m.state is NodeState.UP and m.id in view.statuses]
-    tiers = [view.tier(member.id, tier) for member in up for tier in Tier]
-    hot = [view.tier(member.id, Tier.HOT) for member in up]
-    hits = sum(t.hits for t in tiers)
+    """Add up the statistics of a machine's members that are UP and have answered."""
+    members = [
+        member
+        for member in machine.members
+        if member.state is NodeState.UP and member.id in view.statuses
+    ]
+    tiers = [view.tier(member.id, tier) for member in members for tier in Tier]
+    tier_states = [record.state for member in members for record in member.tiers]
+
+    # Every lookup begins in the hot tier. It is a miss only if no tier has a hit.
+    hot_tiers = [view.tier(member.id, Tier.HOT) for member in members]
+    lookups = sum(tier.hits + tier.misses for tier in hot_tiers)
+    hits = sum(tier.hits for tier in tiers)
+
     return Sums(
-        state=_state_of_machine(machine, bool(up)),
-        up=len(up),
-        tiers_up=sum(record.state is TierState.UP for m in up for record in m.tiers),
+        state=_state_of_machine(machine, has_answered=bool(members)),
+        up=len(members),
+        tiers_up=tier_states.count(TierState.UP),
         entries=sum(tier.entries for tier in tiers),
         bytes=sum(tier.bytes for tier in tiers),
         capacity_bytes=sum(tier.capacity_bytes for tier in tiers),
         hits=hits,
-        misses=max(0, sum(tier.hits + tier.misses for tier in hot) - hits),  # all begin in hot
+        misses=max(0, lookups - hits),
     )
 
 
-def _state_of_machine(machine: Machine, answers: bool) -> str:
+def _state_of_machine(machine: Machine, *, has_answered: bool) -> str:
+    """Summarize the states of a machine's tiers as a single state."""
     states = {state_of(member, record) for member in machine.members for record in member.tiers}
     if len(states) == 1 and states != {TierState.UP}:
         return str(states.pop())
     if states == {TierState.DRAINING, TierState.DRAINED}:
         return str(TierState.DRAINING)
-    return str(TierState.UP) if answers else SILENT
+    return str(TierState.UP) if has_answered else SILENT
 
 
 def is_exception(state: str, sums: Sums) -> bool:

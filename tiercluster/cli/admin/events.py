@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 import click
-from rich.console import Group
+from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
@@ -28,56 +28,62 @@ INDENT = 7  # of the lines below an event
 EVENT_COLUMNS = ("#version", "time", "ref", "from", "to", "by", "reason", "evidence")
 
 
-def print_events(found: Iterable[Event]) -> None:
+def print_events(history: Iterable[Event]) -> None:
     """Print events as they arrive on a terminal (see `event_blocks`), elsewhere in one table."""
     out = console()
     if out.is_terminal:
-        for block in event_blocks(found):
+        for block in event_blocks(history):
             out.print(block)
     else:
-        print_table(EVENT_COLUMNS, [event_row(event) for event in found])
+        print_table(EVENT_COLUMNS, [event_row(event) for event in history])
 
 
-def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
+def event_blocks(history: Iterable[Event]) -> Iterator[Group]:
     """Format each event as a block of text that fits any terminal width.
 
     Each day has a heading. Each change has its time, with the reason and the evidence below.
     """
     last_day = ""
-    for event in found:
-        day, _, time_of_day = _clock_time(event.time).partition(" ")
-        heading = [Text(day, style="bold")] if day != last_day else []
-        last_day = day
+    for event in history:
+        day, _, time_of_day = _format_local_time(event.time).partition(" ")
+        lines: list[RenderableType] = []
+        if day != last_day:
+            lines.append(Text(day, style="bold"))
+            last_day = day
         change = Text.assemble(
-            f"{event.version:>5}  {time_of_day}  {event.ref}  {_before(event)} -> ",
+            f"{event.version:>5}  {time_of_day}  {event.ref}  {_previous_state(event)} -> ",
             styled(event.to_state),
             f"  by {event.by}",
         )
-        below = [
-            Padding(text, (0, 0, 0, INDENT)) for text in (event.reason, _evidence(event)) if text
-        ]
-        yield Group(*heading, change, *below)
+        lines.append(change)
+
+        for detail in (event.reason, _format_evidence(event)):
+            if detail:
+                lines.append(Padding(detail, (0, 0, 0, INDENT)))
+        yield Group(*lines)
 
 
-def _before(event: Event) -> str:
+def _previous_state(event: Event) -> str:
     """Return the state before an event, or "(new)" if a node has joined.
 
     The tier map records a join as a change from LEFT, even if the node was never a member.
     """
-    return "(new)" if event.from_state == NodeState.LEFT else event.from_state or "-"
+    if event.from_state == NodeState.LEFT:
+        return "(new)"
+    return event.from_state or "-"
 
 
-def _evidence(event: Event) -> str:
+def _format_evidence(event: Event) -> str:
     return " ".join(f"{name}={value}" for name, value in event.evidence)
 
 
 def event_row(event: Event) -> tuple[object, ...]:
     """Convert an event to a table row for EVENT_COLUMNS, in local time."""
-    named = (event.version, _clock_time(event.time), event.ref, _before(event))
-    return (*named, event.to_state, event.by, event.reason, _evidence(event))
+    named = (event.version, _format_local_time(event.time), event.ref, _previous_state(event))
+    return (*named, event.to_state, event.by, event.reason, _format_evidence(event))
 
 
-def _clock_time(seconds: float) -> str:
+def _format_local_time(seconds: float) -> str:
     try:
         return datetime.fromtimestamp(seconds).isoformat(" ", "milliseconds")
     except (ValueError, OverflowError, OSError):  # another machine's clock may be far off
@@ -112,11 +118,12 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
     """
     invocation = invocation_of(ctx)
     with open_admin(invocation) as admin:
-        found = admin.events(since)
+        history = admin.events(since)
         if not follow:
-            _print_all(found, as_json)
+            _print_all(history, as_json)
             return
-        stream = following(admin, found, since)
+
+        stream = following(admin, history, since)
         try:
             if as_json or not console().is_terminal:
                 _print_lines(stream, as_json)
@@ -126,18 +133,21 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
             return
 
 
-def following(admin: Admin, found: list[Event], since: int) -> Iterator[Event]:
-    """Yield the tier map events in ``found``, and then each new event as it happens, forever.
+def following(admin: Admin, history: list[Event], since: int) -> Iterator[Event]:
+    """Yield the tier map events in ``history``, and then each new event as it happens, forever.
 
     While no member of the cluster answers, this says so on stderr and keeps trying.
     """
-    seen = watched = since
+    new_events = history
+    last_event_version = since
+    map_version = since  # This can be higher, because not every version has an event.
     while True:
-        for event in found:
-            seen = max(seen, event.version)
+        for event in new_events:
+            last_event_version = max(last_event_version, event.version)
             yield event
-        watched = max(seen, _wait_for_map(admin, watched))
-        found = _events_since(admin, seen)
+
+        map_version = max(last_event_version, _wait_for_map(admin, map_version))
+        new_events = _events_since(admin, last_event_version)
 
 
 def _wait_for_map(admin: Admin, version: int) -> int:
@@ -160,16 +170,16 @@ def _events_since(admin: Admin, seen: int) -> list[Event]:
         return []
 
 
-def _print_all(found: list[Event], as_json: bool) -> None:
+def _print_all(history: list[Event], as_json: bool) -> None:
     if as_json:
-        _print_lines(found, as_json)
+        _print_lines(history, as_json)
     else:
-        print_events(found)
+        print_events(history)
 
 
-def _print_lines(found: Iterable[Event], as_json: bool) -> None:
+def _print_lines(history: Iterable[Event], as_json: bool) -> None:
     """Print each event as it arrives."""
-    for event in found:
+    for event in history:
         if as_json:
             print_json(event_to_json(event), one_line=True)
         else:

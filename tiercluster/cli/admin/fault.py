@@ -74,7 +74,7 @@ def inject(
     """
     target = parse_target(ref)
     with open_admin(invocation_of(ctx)) as admin:
-        _set(admin, target, kind, ms, rate, for_s)
+        _set_fault(admin, target, kind=kind, ms=ms, rate=rate, for_s=for_s)
     if as_json:
         injected = {"kind": kind, "ms": ms, "rate": rate, "for_s": for_s or None}
         print_json([{"ref": str(ref), **injected} for ref in target.refs])
@@ -97,14 +97,17 @@ def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
     """
     target = parse_target(ref)
     with open_admin(invocation_of(ctx)) as admin:
-        _set(admin, target, "", 0.0, 0.0, 0.0)
+        _set_fault(admin, target, kind="", ms=0.0, rate=0.0, for_s=0.0)
     if as_json:
-        print_json([{"ref": str(r), "kind": None} for r in target.refs])
+        print_json([{"ref": str(tier_ref), "kind": None} for tier_ref in target.refs])
     else:
         click.echo(f"{target}: no faults")
 
 
-def _set(admin: Admin, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
+def _set_fault(
+    admin: Admin, target: Target, kind: str, ms: float, rate: float, for_s: float
+) -> None:
+    """Inject a fault into each of the target's tiers. An empty ``kind`` clears their faults."""
     proposals.find_target(admin.hello(), target)
     for ref in target.refs:
         admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)

@@ -76,6 +76,7 @@ def functions(
     """
     if not prune and (dry_run or older_than is not None):
         raise click.UsageError("--older-than and --dry-run need --prune.")
+
     with open_client(invocation_of(ctx), namespace or "", timeout) as client:
         assert isinstance(client, Client)
         if prune:
@@ -95,9 +96,12 @@ def functions(
 
 
 def named(name: str, listed: list[ListedFunction]) -> list[ListedFunction]:
-    if found := [function for function in listed if matches_name(function.name, name)]:
-        return found
-    raise not_found("function", name, (escape_unprintable(function.name) for function in listed))
+    """Return the functions that match a name, or raise Stop with the known names if none does."""
+    matches = [function for function in listed if matches_name(function.name, name)]
+    if not matches:
+        known_names = [escape_unprintable(function.name) for function in listed]
+        raise not_found("function", name, known_names)
+    return matches
 
 
 def listing_of(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
@@ -113,18 +117,23 @@ def _prune(
     everywhere: bool,
     as_json: bool,
 ) -> None:
+    """Delete results of old function versions, unused for ``unused_s``, and print the counts."""
     run = runner_of(client)
     with progress_bar() as bar:
         listing = listing_of(client, bar, everywhere=everywhere)
-        found = run(listing.functions())
-        found = found if name is None else named(name, found)
+        selected = run(listing.functions())
+        if name is not None:
+            selected = named(name, selected)
+
         on_keys = bar.counter("pruning")
-        prunings = (Pruning(function.api, f"{function.name}:", on_keys) for function in found)
-        counts = [run(pruning.run(unused_s, is_dry=is_dry)) for pruning in prunings]
+        counts = []
+        for function in selected:
+            pruning = Pruning(function.api, f"{function.name}:", on_keys)
+            counts.append(run(pruning.run(unused_s, is_dry=is_dry)))
     total = sum(counts)
     if as_json:
         print_json({"deleted": 0, "would_delete": total} if is_dry else {"deleted": total})
-    for function, count in zip(found, counts, strict=True):
+    for function, count in zip(selected, counts, strict=True):
         if count:
             print_note(f"{escape_unprintable(function.name)}: {count}")
     fate = "that would be deleted" if is_dry else "deleted"
@@ -132,34 +141,47 @@ def _prune(
 
 
 def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None:
+    """Print the statistics of the cached functions, in all namespaces if ``everywhere`` is set."""
+    run = runner_of(client)
     with progress_bar() as bar:
-        found = runner_of(client)(listing_of(client, bar, everywhere=everywhere).stats())
+        listing = listing_of(client, bar, everywhere=everywhere)
+        all_stats = run(listing.stats())
+
     if as_json:
-        print_json({"functions": [asdict(stats) for stats in found]})
+        print_json({"functions": [asdict(stats) for stats in all_stats]})
         return
-    names = short_names(stats.name for stats in found)
+
+    names = short_names(stats.name for stats in all_stats)
     rows = [
         (escape_unprintable(stats.namespace) or DEFAULT, *format_row(stats, names))
-        for stats in found
+        for stats in all_stats
     ]
     print_table(("namespace", *FUNCTION_HEADINGS), rows)
 
 
 def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool) -> None:
+    """Print the cached results of each function that matches the name."""
     run = runner_of(client)
-    rows: list[tuple[ListedFunction, CachedResult]] = []
+    results: list[tuple[ListedFunction, CachedResult]] = []
     with progress_bar() as bar:
-        found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
+        listing = listing_of(client, bar, everywhere=everywhere)
+        matches = named(name, run(listing.functions()))
         on_keys = bar.counter("reading")
-        for function in found:
-            rows += [(function, row) for row in run(function.catalog.list_results(on_keys=on_keys))]
+        for function in matches:
+            for result in run(function.catalog.list_results(on_keys=on_keys)):
+                results.append((function, result))
+
     if as_json:
-        listed = [{"namespace": of.namespace, "function": of.name, **asdict(r)} for of, r in rows]
-        print_json({"results": listed})
+        documents = [
+            {"namespace": function.namespace, "function": function.name, **asdict(result)}
+            for function, result in results
+        ]
+        print_json({"results": documents})
         return
-    names = short_names(function.name for function in found)
-    lines = [
-        (escape_unprintable(names[function.name]), *format_row(row, names))
-        for function, row in rows
+
+    names = short_names(function.name for function in matches)
+    rows = [
+        (escape_unprintable(names[function.name]), *format_row(result, names))
+        for function, result in results
     ]
-    print_table(("function", *RESULT_HEADINGS), lines)
+    print_table(("function", *RESULT_HEADINGS), rows)

@@ -59,7 +59,10 @@ class Step(IntEnum):
     FAIL = 3  # waiting would not help
 
 
-DONE, PROBE, WAIT, FAIL = Step
+DONE = Step.DONE
+PROBE = Step.PROBE
+WAIT = Step.WAIT
+FAIL = Step.FAIL
 TABLE: Mapping[TierCondition, tuple[Step, Step, Step, Step, Step]] = {
     # drain, with --wait, restore, with --wait, remove
     TierCondition.UP: (FAIL, FAIL, PROBE, PROBE, FAIL),
@@ -144,24 +147,40 @@ def judge(goal: Goal, view: View) -> Progress:
         return Progress(
             WAIT, (f"the responding member does not have map version {goal.version} yet",)
         )
+
     down = [member.id for member in members if member.state is NodeState.DOWN]
     if goal.restores and down and not goal.is_new:
         return Progress(FAIL, (f"{down[0]} is DOWN: start it to bring its tiers back",))
-    found = findings(view)
-    owners = {TierRef(member.id, tier): member for member in members for tier in goal.tiers}
-    conditions = {ref: _condition(view, member, ref, found) for ref, member in owners.items()}
-    refs = list(conditions)
+
+    return _judge_tiers(goal, view, members)
+
+
+def _judge_tiers(goal: Goal, view: View, members: list[Member]) -> Progress:
+    """Look up the next step for each tier that a command affects, and return the most severe."""
+    all_findings = findings(view)
+    conditions = {}
+    for member in members:
+        for tier in goal.tiers:
+            ref = TierRef(member.id, tier)
+            conditions[ref] = _observe_condition(view, member, ref, all_findings)
+
     steps = {ref: TABLE[condition][goal.intent] for ref, condition in conditions.items()}
-    step = max(steps.values())
-    if step >= WAIT:
-        unmet = _describe_all({ref: conditions[ref] for ref in refs if steps[ref] is step}, found)
-        causes = _holding_up(goal, view, members[0]) if step is WAIT else []
-        return Progress(step, tuple(dict.fromkeys([*unmet, *causes])))
-    if goal.waits and (
-        unstable := [finding.text for finding in found if _is_unstable(goal, finding)]
-    ):
-        return Progress(WAIT, tuple(unstable))
-    return Progress(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
+    worst_step = max(steps.values())
+    if worst_step in (WAIT, FAIL):
+        blocking_tiers = {ref: conditions[ref] for ref, step in steps.items() if step is worst_step}
+        reasons = list(_describe_all(blocking_tiers, all_findings))
+        if worst_step is WAIT:
+            reasons += _reasons_for_delay(goal, view, members[0])
+        return Progress(worst_step, reasons=tuple(dict.fromkeys(reasons)))
+
+    # The tiers are as intended. With --wait, the rest of the cluster must have caught up too.
+    if goal.waits:
+        reasons = [finding.text for finding in all_findings if _delays_completion(goal, finding)]
+        if reasons:
+            return Progress(WAIT, reasons=tuple(reasons))
+
+    tiers_to_probe = tuple(ref for ref, step in steps.items() if step is PROBE)
+    return Progress(worst_step, probes=tiers_to_probe)
 
 
 def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
@@ -174,7 +193,10 @@ def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
     ]
 
 
-def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -> TierCondition:
+def _observe_condition(
+    view: View, member: Member, ref: TierRef, all_findings: list[Finding]
+) -> TierCondition:
+    """Determine a tier's condition from the tier map and from what its node reports."""
     record = member.tier(ref.tier)
     status = view.statuses.get(member.id)
     if member.state is NodeState.LEFT:
@@ -183,34 +205,37 @@ def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -
         return TierCondition.NODE_DOWN
     if record.state is not TierState.UP:
         return TierCondition[record.state.name]
+
+    # The tier is UP in the map, but its node may know better.
     if status is None or status.version < record.since_version:
         return TierCondition.UNCONFIRMED
     is_failing = any(
         finding.kind is FindingKind.TIER_FAILING and str(ref) in finding.subjects
-        for finding in found
+        for finding in all_findings
     )
     return TierCondition.FAILING if is_failing else TierCondition.UP
 
 
 def _describe_all(
-    conditions: Mapping[TierRef, TierCondition], found: list[Finding]
+    conditions: Mapping[TierRef, TierCondition], all_findings: list[Finding]
 ) -> Iterator[str]:
     """Describe each tier's condition. More than three tiers in one condition share a message."""
     for condition in dict.fromkeys(conditions.values()):
         refs = [ref for ref, actual in conditions.items() if actual is condition]
         if len(refs) <= len(Tier):
-            yield from (_describe(ref, condition, found) for ref in refs)
+            yield from (_describe(ref, condition, all_findings) for ref in refs)
         else:
-            yield f"{len(refs)} tiers, for example: {_describe(refs[0], condition, found)}"
+            yield f"{len(refs)} tiers, for example: {_describe(refs[0], condition, all_findings)}"
 
 
-def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> str:
+def _describe(ref: TierRef, condition: TierCondition, all_findings: list[Finding]) -> str:
+    """Describe a tier's condition for the operator."""
     match condition:
         case TierCondition.FAILING | TierCondition.DOWN:
             kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
             return next(
                 finding.text
-                for finding in found
+                for finding in all_findings
                 if str(ref) in finding.subjects and finding.kind in kinds
             )
         case TierCondition.UNCONFIRMED:
@@ -223,46 +248,64 @@ def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> s
             return f"{ref} is {condition.name}"
 
 
-def _is_unstable(goal: Goal, finding: Finding) -> bool:
-    is_ours = not finding.nodes.isdisjoint(goal.nodes)
-    is_left_out = goal.restores and finding.kind is FindingKind.NO_TIER and is_ours
-    return is_left_out or finding.kind in UNSTABLE
+def _delays_completion(goal: Goal, finding: Finding) -> bool:
+    """Return whether a command with --wait must keep waiting because of this finding."""
+    if finding.kind in UNSTABLE:
+        return True
+
+    is_about_target = not finding.nodes.isdisjoint(goal.nodes)
+    return goal.restores and is_about_target and finding.kind is FindingKind.NO_TIER
 
 
-def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:
+def _reasons_for_delay(goal: Goal, view: View, member: Member) -> list[str]:
     """Return the reasons why a drain or a restore has not finished yet."""
     causes = [finding.text for finding in findings(view) if finding.kind is FindingKind.NO_QUORUM]
     if goal.restores:
         return causes
     if Tier.COLD in goal.tiers:
-        causes += _parts_to_pass_on(view, member.id)
-    return [*causes, *lacks_of_others(view, goal.nodes), *_earlier_drains(goal, view, member)]
+        causes += _describe_pending_parts(view, member.id)
+    return [
+        *causes,
+        *lacks_of_others(view, goal.nodes),
+        *_describe_earlier_drains(goal, view, member),
+    ]
 
 
-def _parts_to_pass_on(view: View, node: str) -> list[str]:
+def _describe_pending_parts(view: View, node: str) -> list[str]:
+    """Return a message if a draining node still has to copy parts of large values elsewhere."""
     status = view.statuses.get(node)
-    if status and (parts := status.count("parts_to_copy")):
-        return [f"{node} is passing on {parts:,} parts of large values"]
-    if status and (parts := status.count("parts_without_room")):
-        return [f"no other disk takes {parts:,} parts of large values from {node}"]
+    if status is None:
+        return []
+
+    parts_to_copy = status.count("parts_to_copy")
+    if parts_to_copy:
+        return [f"{node} is passing on {parts_to_copy:,} parts of large values"]
+
+    parts_without_room = status.count("parts_without_room")
+    if parts_without_room:
+        return [f"no other disk takes {parts_without_room:,} parts of large values from {node}"]
     return []
 
 
-def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
+def _describe_earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
     """Describe the drains of other members that must finish before this member's drain.
 
     Drains take turns, so that two members do not rely on each other's copies. Drains of whole nodes
     come first.
     """
-    began = min(member.tier(tier).since_version for tier in goal.tiers)
-    return [
-        f"{other.id}/{record.tier} is drained first"
-        for other in view.map.serving
-        for record in other.tiers
-        if other.id not in goal.nodes and not member.is_going
-        if record.state is TierState.DRAINING
-        if other.is_going or record.since_version < began
-    ]
+    if member.is_going:  # The whole node is being drained.
+        return []
+
+    start_version = min(member.tier(tier).since_version for tier in goal.tiers)
+    messages = []
+    for other in view.map.serving:
+        if other.id in goal.nodes:
+            continue
+        for record in other.tiers:
+            has_priority = other.is_going or record.since_version < start_version
+            if record.state is TierState.DRAINING and has_priority:
+                messages.append(f"{other.id}/{record.tier} is drained first")
+    return messages
 
 
 # --- Votes ----------------------------------------------------------------------------------------
@@ -310,34 +353,63 @@ def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> 
     """
     if view.map.version < version:
         return Progress(WAIT, (f"the responding member does not have map version {version} yet",))
-    votes = {node: _vote(view, node) for node in intents}
-    steps = {node: VOTE_TABLE[votes[node][0]][intent] for node, intent in intents.items()}
-    step = max(steps.values())
-    if step >= WAIT:
-        return Progress(step, tuple(votes[node][1] for node in intents if steps[node] is step))
-    if VoteIntent.RECOVER in intents.values() and (idle := _not_serving(view, version)):
-        return Progress(WAIT, (idle,))
-    return Progress(step)
+
+    votes = {node: _observe_vote(view, node) for node in intents}
+    steps = {node: VOTE_TABLE[votes[node].condition][intent] for node, intent in intents.items()}
+    worst_step = max(steps.values())
+    if worst_step in (WAIT, FAIL):
+        reasons = [votes[node].description for node, step in steps.items() if step is worst_step]
+        return Progress(worst_step, tuple(reasons))
+
+    # A recovery is complete only once the cluster serves requests again.
+    if VoteIntent.RECOVER in intents.values():
+        problem = _why_not_serving(view, version)
+        if problem is not None:
+            return Progress(WAIT, (problem,))
+    return Progress(worst_step)
 
 
-def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
-    """Return the condition of a node's vote, and a description of it for the operator."""
-    tier_map = view.map
+class _VoteStatus(NamedTuple):
+    """The condition of a node's vote, and a description of it for the operator."""
+
+    condition: VoteCondition
+    description: str
+
+
+def _observe_vote(view: View, node: str) -> _VoteStatus:
+    """Determine whether a node is a Raft voter, or is about to gain or lose its vote."""
+    pending_change = view.map.voter_change
+    if pending_change.node == node:
+        condition = VoteCondition.TO_GET if pending_change.raft else VoteCondition.TO_LOSE
+        return _VoteStatus(condition, _why_change_is_pending(view, node))
+
     member = view.map.member(node)
-    if tier_map.voter_change.node == node:
-        late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
-        late = [node] if node in late else late  # the others wait for a learner
-        why = "; ".join(_not_voting(view, voter, 0) or f"{voter} is not ready" for voter in late)
-        condition = VoteCondition.TO_GET if tier_map.voter_change.raft else VoteCondition.TO_LOSE
-        return condition, why or "undecided"
     if member is None or not member.votes:
-        return VoteCondition.NONE, f"{node} is not a voter"
-    why = _not_voting(view, node, tier_map.voters_since)
-    return (VoteCondition.UNCONFIRMED, why) if why else (VoteCondition.VOTES, f"{node} is a voter")
+        return _VoteStatus(VoteCondition.NONE, f"{node} is not a voter")
+
+    problem = _why_not_voting(view, node, view.map.voters_since)
+    if problem is not None:
+        return _VoteStatus(VoteCondition.UNCONFIRMED, problem)
+    return _VoteStatus(VoteCondition.VOTES, f"{node} is a voter")
 
 
-def _not_voting(view: View, node: str, version: int) -> str:
-    """Return why a node is not an active voter with at least this map version; else ""."""
+def _why_change_is_pending(view: View, node: str) -> str:
+    """Describe the future voters that are holding up the change of this node's vote."""
+    tier_map = view.map
+    unready = [voter.id for voter in tier_map.next_voters if not tier_map.is_ready_to_vote(voter)]
+    if node in unready:  # The other voters are only waiting for the new one.
+        unready = [node]
+    if not unready:
+        return "undecided"
+
+    problems = [
+        _why_not_voting(view, voter, version=0) or f"{voter} is not ready" for voter in unready
+    ]
+    return "; ".join(problems)
+
+
+def _why_not_voting(view: View, node: str, version: int) -> str | None:
+    """Return why a node is not an active voter with at least this map version; None if it is."""
     status = view.statuses.get(node)
     member = view.map.member(node)
     if member is not None and member.state is not NodeState.UP:
@@ -348,21 +420,21 @@ def _not_voting(view: View, node: str, version: int) -> str:
         return f"{node} is not voting: {status.note}"
     if not status.quorum or status.version < version:
         return f"{node} has no contact with the leader"
-    return ""
+    return None
 
 
-def _not_serving(view: View, version: int) -> str:
-    """Return why the cluster is not yet serving with at least this map version; else ""."""
+def _why_not_serving(view: View, version: int) -> str | None:
+    """Return why the cluster is not yet serving with at least this map version; None if it is."""
     for member in view.map.members:
-        status = view.statuses.get(member.id)
         if member.state is not NodeState.UP:
             continue
+
+        status = view.statuses.get(member.id)
         if status is None or status.version < version:
             return f"{member.id} does not have the new map"
         if member.serves and not (status.serving and status.hears_quorum):
             return f"{member.id} is not serving with a quorum: {status.serving_reason}"
-    return (
-        ""
-        if view.map.serving
-        else "no member is serving: if one is drained, run `node restore` on it"
-    )
+
+    if not view.map.serving:
+        return "no member is serving: if one is drained, run `node restore` on it"
+    return None

@@ -43,12 +43,16 @@ def status(ctx: click.Context, timeout: float, as_json: bool) -> None:
         print_json({"directory": store.location, **usage._asdict()})
     else:
         click.echo(f"local cache in {store.location}")
-        click.echo(f"size: {_space(usage)}")
+        click.echo(f"size: {_describe_space(usage)}")
         click.echo(f"entries: {usage.entries:,}")
         click.echo(f"files of large values: {usage.files:,}")
         click.echo(f"processes, including this one: {usage.processes}")
-    if aside := store.damaged_copy():
-        print_note(f"note: a damaged database was set aside; to free its space, remove {aside}")
+
+    damaged_copy = store.damaged_copy()
+    if damaged_copy:
+        print_note(
+            f"note: a damaged database was set aside; to free its space, remove {damaged_copy}"
+        )
 
 
 @click.command()
@@ -70,6 +74,7 @@ def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
 
 
 def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
+    """Verify the local cache, and yield the result of each check."""
     try:
         with _open_store(ctx, timeout_s) as (store, run):
             damaged: int = run(store.verify())
@@ -77,28 +82,34 @@ def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
     except TierclusterError as error:
         yield Diagnosis(FAIL, "cache", str(error), "fix this, or nothing is cached")
         return
+
     yield Diagnosis(OK, "directory", f"{store.location} is usable")
     yield Diagnosis(OK, "database", f"intact; entries: {usage.entries:,}")
     if damaged:
         advice = "their keys miss until they are written again; if this recurs, check the disk"
         yield Diagnosis(WARN, "values", f"damaged and removed: {damaged:,}", advice)
-    if usage.used_bytes + usage.free_disk_bytes < usage.limit_bytes:
+
+    available_bytes = usage.used_bytes + usage.free_disk_bytes
+    if available_bytes < usage.limit_bytes:
         advice = "free some space, or the cache will evict before it reaches its size"
-        yield Diagnosis(WARN, "space", _space(usage), advice)
+        yield Diagnosis(WARN, "space", _describe_space(usage), advice)
     else:
-        yield Diagnosis(OK, "space", _space(usage))
-    if aside := store.damaged_copy():
-        advice = f"to free its space, remove {aside}"
+        yield Diagnosis(OK, "space", _describe_space(usage))
+
+    damaged_copy = store.damaged_copy()
+    if damaged_copy:
+        advice = f"to free its space, remove {damaged_copy}"
         yield Diagnosis(WARN, "leftovers", "a damaged database was set aside", advice)
 
 
-def _space(usage: Usage) -> str:
+def _describe_space(usage: Usage) -> str:
     used = f"{short_size(usage.used_bytes)} of {short_size(usage.limit_bytes)}"
     return f"{used}, with {short_size(usage.free_disk_bytes)} free on the disk"
 
 
 @contextmanager
 def _open_store(ctx: click.Context, timeout_s: float) -> Iterator[tuple[EmbeddedStore, Run]]:
+    """Open the local cache, and yield its store with a function that runs store operations."""
     with open_client(invocation_of(ctx), "", timeout_s) as client:
         assert isinstance(client, Client)
         store = api_of(client).store

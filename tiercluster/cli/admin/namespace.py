@@ -52,12 +52,14 @@ def limit(ctx: click.Context, name: str, size: str, as_json: bool) -> None:
     """
     try:
         encoded = encode_namespace(name)
-        limit_bytes = _limit_bytes(size)
+        limit_bytes = _parse_limit(size)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+
     command = LimitNamespace(**proposals.envelope(), namespace=encoded, limit_bytes=limit_bytes)
     with open_admin(invocation_of(ctx)) as admin:
         version = proposals.propose(admin, command, label_of(encoded)).version
+
     if as_json:
         print_json({"namespace": name, "limit_bytes": limit_bytes or None, "version": version})
     else:
@@ -65,9 +67,12 @@ def limit(ctx: click.Context, name: str, size: str, as_json: bool) -> None:
         print_note(f"{label_of(encoded)} {state} (map version {version})")
 
 
-def _limit_bytes(size: str) -> int:
+def _parse_limit(size: str) -> int:
+    """Parse a quota into bytes. "none" becomes 0, which means no limit in the tier map."""
     if size.lower() == "none":
         return 0
-    if not MIN_LIMIT_BYTES <= (limit_bytes := parse_size(size)) <= MAX_LIMIT_BYTES:
+
+    limit_bytes = parse_size(size)
+    if not MIN_LIMIT_BYTES <= limit_bytes <= MAX_LIMIT_BYTES:
         raise ValueError(f"a limit is from 1MiB to 2**60 bytes, not {size}; `none` removes it")
     return limit_bytes

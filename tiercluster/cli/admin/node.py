@@ -58,20 +58,26 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     if as_json:
         print_json(document)
         return
+
     columns = ("id", "state", "address", "raft", "#weight", "hot", "warm", "cold")
-    places = [key for key in ("host", "zone") if len({member[key] for member in document}) > 1]
+    # Show the host and the zone only if they differ between nodes.
+    location_columns = [
+        key for key in ("host", "zone") if len({member[key] for member in document}) > 1
+    ]
     rows = [
-        (*_row(member), *(member[key] or "-" for key in places), member["reason"])
+        (*_node_cells(member), *(member[key] or "-" for key in location_columns), member["reason"])
         for member in document
     ]
-    print_table((*columns, *places, "reason"), rows)
+    print_table((*columns, *location_columns, "reason"), rows)
 
 
-def _row(node: dict[str, object]) -> tuple[object, ...]:
-    tiers = node["tiers"]
-    assert isinstance(tiers, dict)
-    named = (node["id"], node["state"], node["address"], node["raft"] or "non-voter")
-    return (*named, f"{node['weight']:g}", *tiers.values())
+def _node_cells(node: dict[str, object]) -> tuple[object, ...]:
+    """Convert a node's JSON document to the first cells of its row in `node list`."""
+    tier_states = node["tiers"]
+    assert isinstance(tier_states, dict)
+    raft = node["raft"] or "non-voter"
+    weight = f"{node['weight']:g}"
+    return node["id"], node["state"], node["address"], raft, weight, *tier_states.values()
 
 
 @node.command()
@@ -150,29 +156,40 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         target = proposals.whole_node(tier_map, id_)
-        down = [m for m in tier_map.members if m.id in target.nodes and m.state is NodeState.DOWN]
-        if down and not force:
+        down_members = [
+            member
+            for member in tier_map.members
+            if member.id in target.nodes and member.state is NodeState.DOWN
+        ]
+        if down_members and not force:
             _check_loses_nothing(read_view(admin), target.nodes)
-            _hand_over_votes(admin, down, timeout)
+            _hand_over_votes(admin, down_members, timeout)
         command = RemoveNode(
             node=target.node, force=force, along=target.along, **proposals.envelope()
         )
         decided, tier_map = proposals.achieve(admin, command, target, Intent.REMOVE)
+
     state = proposals.find_member(tier_map, target.node).state
     already = decided.code == OutcomeCode.NOOP
     if as_json:
         version = {"version": decided.version, "already": already}
         print_json({**version, "id": id_, "state": str(state), "members": target.nodes})
         return
-    word = "already " if already else ""
+
+    verb = "was already removed" if already else "was removed"
     members = f" ({listed(target.nodes)})" if target.nodes != (id_,) else ""
-    click.echo(f"{id_}{members} was {word}removed (state {state}, map version {decided.version})")
+    click.echo(f"{id_}{members} {verb} (state {state}, map version {decided.version})")
 
 
 def _hand_over_votes(admin: Admin, leaving: list[Member], timeout: float) -> None:
     """Give these members' votes to others, or else refuse their removal."""
     voters = [member.id for member in leaving if member.votes]
-    if voters and (loss := kept_by_stopped(leaving)):  # the cluster would refuse that too late
+    if not voters:
+        return
+
+    # The cluster would refuse to lose values too, but only after the votes have moved.
+    loss = kept_by_stopped(leaving)
+    if loss:
         raise Stop(Code.REFUSED, f"{loss}; to give them up, add --force")
     for node in voters:
         if not voter.hand_over_vote(admin, node, timeout):
@@ -187,13 +204,14 @@ def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
     they are copied. But a cluster that shrinks to two nodes drops its replicas, and with them every
     value that its owner lacks.
     """
-    ends_replication = (
-        view.map.copies > 1 and len(view.map.present) - len(nodes) < MIN_MEMBERS_FOR_COPIES
-    )
-    if ends_replication and (lacks := lacks_of_others(view, nodes)):
-        text = (
-            f"values may be lost, because a two-node cluster keeps no replicas: {'; '.join(lacks)}"
-        )
+    remaining_members = len(view.map.present) - len(nodes)
+    ends_replication = view.map.copies > 1 and remaining_members < MIN_MEMBERS_FOR_COPIES
+    if not ends_replication:
+        return
+
+    problems = "; ".join(lacks_of_others(view, nodes))
+    if problems:
+        text = f"values may be lost, because a two-node cluster keeps no replicas: {problems}"
         raise Stop(Code.REFUSED, f"{text}; try again later, or override with --force")
 
 
@@ -234,26 +252,42 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     """
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
-        old_member, new_member = (proposals.find_member(tier_map, id_) for id_ in (old, new))
-        if old_member.state is NodeState.UP:
-            text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
-            raise Stop(Code.REFUSED, text)
-        if old_member.votes and new_member.votes:
-            raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
-        if not (old_member.votes or new_member.votes or _is_half_replaced(admin, tier_map, old)):
-            text = (
-                f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
-                "should vote"
-            )
-            raise Stop(Code.REFUSED, text)
-        shards = proposals.whole_node(tier_map, old).nodes
-        if loss := kept_by_stopped([m for m in tier_map.present if m.id in shards]):
-            override = f"`voter replace {old} {new}` and `node remove {old} --force`"
-            raise Stop(Code.REFUSED, f"{loss}; to give them up, run {override}")
+        _check_replacement(admin, tier_map, old, new)
+        was_already_voter = proposals.find_member(tier_map, new).votes
         voter.pass_vote(admin, old, new, timeout)
-    unchanged = f"{new} was already a voter and {old} was not: the voters are unchanged"
-    click.echo(unchanged if new_member.votes else f"{new} has replaced {old} as a voter", err=True)
+
+    if was_already_voter:
+        message = f"{new} was already a voter and {old} was not: the voters are unchanged"
+    else:
+        message = f"{new} has replaced {old} as a voter"
+    click.echo(message, err=True)
+
     ctx.invoke(remove, id_=old, force=False, timeout=timeout, as_json=as_json)
+
+
+def _check_replacement(admin: Admin, tier_map: TierMap, old: str, new: str) -> None:
+    """Raise Stop unless node ``new`` can replace the dead voter ``old`` without losing values."""
+    old_member = proposals.find_member(tier_map, old)
+    new_member = proposals.find_member(tier_map, new)
+    if old_member.state is NodeState.UP:
+        text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
+        raise Stop(Code.REFUSED, text)
+    if old_member.votes and new_member.votes:
+        raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
+
+    neither_votes = not old_member.votes and not new_member.votes
+    if neither_votes and not _is_half_replaced(admin, tier_map, old):
+        text = (
+            f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
+            "should vote"
+        )
+        raise Stop(Code.REFUSED, text)
+
+    shard_ids = proposals.whole_node(tier_map, old).nodes
+    loss = kept_by_stopped([member for member in tier_map.present if member.id in shard_ids])
+    if loss:
+        override = f"`voter replace {old} {new}` and `node remove {old} --force`"
+        raise Stop(Code.REFUSED, f"{loss}; to give them up, run {override}")
 
 
 def _is_half_replaced(admin: Admin, tier_map: TierMap, old: str) -> bool:

@@ -1,4 +1,4 @@
-"""Changes requested by an operator: find the tiers, propose, wait and report the result."""
+"""Submits an operator's changes to the tier map, waits for their effect, and reports the result."""
 
 from __future__ import annotations
 
@@ -104,12 +104,14 @@ def find_members(tier_map: TierMap, name: str) -> list[Member]:
     Raises:
         Stop: The name is unknown. The message lists the known names.
     """
-    if members := members_named(tier_map, name):
+    members = members_named(tier_map, name)
+    if members:
         return members
-    nodes = (member.first_member for member in tier_map.members)
-    raise not_found(
-        "node", name, dict.fromkeys([*nodes, *(machine.name for machine in machines(tier_map))])
-    )
+
+    node_names = [member.first_member for member in tier_map.members]
+    machine_names = [machine.name for machine in machines(tier_map)]
+    unique_names = dict.fromkeys(node_names + machine_names)
+    raise not_found("node", name, unique_names)
 
 
 def parse_target(text: str) -> Target:
@@ -127,7 +129,7 @@ def find_member(tier_map: TierMap, node: str) -> Member:
     """Return the member with this ID, or raise `Stop` with a list of the known IDs."""
     member = tier_map.member(node)
     if member is None:
-        raise not_found("node", node, (m.id for m in tier_map.members))
+        raise not_found("node", node, (known.id for known in tier_map.members))
     return member
 
 
@@ -149,11 +151,11 @@ class Envelope(TypedDict):
 
 def envelope() -> Envelope:
     """Return the common fields for a new command: a unique ID, ``user@host`` and the time."""
-    who = brief(f"{_user()}@{socket.gethostname()}", MAX_WHO_BYTES)
+    who = brief(f"{_user_name()}@{socket.gethostname()}", MAX_WHO_BYTES)
     return {"id": f"cli-{uuid.uuid4().hex}", "by": who, "time": time.time()}
 
 
-def _user() -> str:
+def _user_name() -> str:
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # a container's user often has no name
@@ -188,53 +190,88 @@ def achieve(
     Raises:
         Stop: The effect has become impossible, or the time has run out.
     """
-    is_forced = isinstance(command, Drain | RemoveNode) and command.force
-    if is_forced and (loss := loss_by(command, admin.hello(), admin.status_of)):
-        click.echo(f"warning: {loss}", err=True)
-    decided = propose(admin, command, target.name if intent is Intent.REMOVE else str(target))
-    is_new = decided.code == OutcomeCode.DONE
-    goal = Goal(intent, target.nodes, target.tiers, decided.version, is_new)
+    if isinstance(command, Drain | RemoveNode) and command.force:
+        loss = loss_by(command, admin.hello(), admin.status_of)
+        if loss:
+            click.echo(f"warning: {loss}", err=True)
 
-    def missing(view: View) -> tuple[str, ...]:
-        progress = judge(goal, view)
-        if progress.step is Step.FAIL:
-            raise Stop(Code.FAILED, listed(progress.reasons, MAX_REASONS, "; "))
-        errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in progress.probes}
-        failed = (f"{ref} failed its probe: {why}" for ref, why in errors.items() if why)
-        return (*progress.reasons, *failed)
+    subject = target.name if intent is Intent.REMOVE else str(target)
+    decided = propose(admin, command, subject)
+    goal = Goal(
+        intent=intent,
+        nodes=target.nodes,
+        tiers=target.tiers,
+        version=decided.version,
+        is_new=decided.code == OutcomeCode.DONE,
+    )
 
-    wanted = "done" if goal.waits else "confirmed"
-    return decided, wait_until_none(missing, admin, timeout_s, wanted, has_wait_flag=goal.waits).map
+    view = wait_until_none(
+        lambda view: _check_goal(admin, goal, view),
+        admin,
+        timeout_s,
+        wanted="done" if goal.waits else "confirmed",
+        has_wait_flag=goal.waits,
+    )
+    return decided, view.map
+
+
+def _check_goal(admin: Admin, goal: Goal, view: View) -> list[str]:
+    """Return the reasons why a command has not had its effect yet, probing tiers if necessary.
+
+    Raises:
+        Stop: Waiting longer would not help.
+    """
+    progress = judge(goal, view)
+    if progress.step is Step.FAIL:
+        raise Stop(Code.FAILED, listed(progress.reasons, MAX_REASONS, "; "))
+
+    reasons = list(progress.reasons)
+    for ref in progress.probes:
+        failure = failure_of(admin.probe(ref.node, str(ref.tier)))
+        if failure:
+            reasons.append(f"{ref} failed its probe: {failure}")
+    return reasons
 
 
 def failure_of(probed: Mapping[str, Any]) -> str:
     """Return why a tier's probe failed, according to the node's report; empty if it passed."""
-    why = ": ".join(str(probed[key]) for key in ("failure", "detail") if probed.get(key))
-    return "" if probed.get("ok") else why or "no reason given"
+    if probed.get("ok"):
+        return ""
+    details = [str(probed[key]) for key in ("failure", "detail") if probed.get(key)]
+    return ": ".join(details) or "no reason given"
 
 
 def states(tier_map: TierMap, target: Target) -> list[TierState]:
+    """Return the effective state of each of the target's tiers, in the order of its refs."""
     members = [find_member(tier_map, node) for node in target.nodes]
     return [state_of(member, member.tier(tier)) for member in members for tier in target.tiers]
 
 
 def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
-    already = decided.code == OutcomeCode.NOOP
-    pairs = zip(target.refs, states(tier_map, target), strict=True)
-    rows = [{"ref": str(ref), "state": str(state)} for ref, state in pairs]
+    """Print the states of the target's tiers after a drain or a restore."""
+    was_noop = decided.code == OutcomeCode.NOOP
+    rows = [
+        {"ref": str(ref), "state": str(state)}
+        for ref, state in zip(target.refs, states(tier_map, target), strict=True)
+    ]
     if as_json:
-        print_json({"version": tier_map.version, "already": already, "tiers": rows})
+        print_json({"version": tier_map.version, "already": was_noop, "tiers": rows})
         return
-    word = "already " if already else ""
-    if target.along:
-        counts = Counter(row["state"] for row in rows)
-        found = ", ".join(f"{count} {state}" for state, count in counts.items())
-        are = f"all are {word}{rows[0]['state']}" if len(counts) == 1 else found
-        what = f"{len(rows)} tiers of {listed(target.nodes)}"
-        click.echo(f"{target}: {what}: {are} (map version {tier_map.version})")
+
+    already = "already " if was_noop else ""
+    if len(target.nodes) == 1:
+        for row in rows:
+            click.echo(f"{row['ref']} is {already}{row['state']} (map version {tier_map.version})")
         return
-    for row in rows:
-        click.echo(f"{row['ref']} is {word}{row['state']} (map version {tier_map.version})")
+
+    # Several members have too many tiers to list, so summarize them in one line.
+    state_counts = Counter(row["state"] for row in rows)
+    if len(state_counts) == 1:
+        summary = f"all are {already}{rows[0]['state']}"
+    else:
+        summary = ", ".join(f"{count} {state}" for state, count in state_counts.items())
+    subject = f"{len(rows)} tiers of {listed(target.nodes)}"
+    click.echo(f"{target}: {subject}: {summary} (map version {tier_map.version})")
 
 
 def drain(
@@ -294,27 +331,44 @@ def _carry_out(
         find_target(tier_map, target)
         timeout_s = CONFIRM_S if wait_s is None else wait_s
         decided, tier_map = achieve(admin, command_of(target), target, intent, timeout_s)
+
     _print_result(tier_map, target, decided, as_json)
+    _warn_of_abandoned_entries(tier_map, target)
+    is_drain = intent in (Intent.DRAIN, Intent.DRAIN_AND_WAIT)
+    if is_drain and target.tiers == TIERS:
+        _warn_of_undrained_members(tier_map, target)
+
+
+def _warn_of_abandoned_entries(tier_map: TierMap, target: Target) -> None:
+    """Warn about each of the target's tiers whose drain could not move all entries."""
     for ref in target.refs:
         record = tier_map.record(ref)
-        if record and (left := dict(record.evidence).get("left_behind")):
-            text = f"{ref} left {left} entries behind; those that no other node has are lost"
+        if record is None:
+            continue
+
+        count = dict(record.evidence).get("left_behind")
+        if count:
+            text = f"{ref} left {count} entries behind; those that no other node has are lost"
             click.echo(f"warning: {text}", err=True)
-    if intent in (Intent.DRAIN, Intent.DRAIN_AND_WAIT) and target.tiers == TIERS:
-        _warn_of_the_rest(tier_map, target)
 
 
-def _warn_of_the_rest(tier_map: TierMap, target: Target) -> None:
+def _warn_of_undrained_members(tier_map: TierMap, target: Target) -> None:
     """Warn if other members on the drained member's machine are still in service.
 
     The operator may be about to turn that machine off.
     """
     for machine in machines(tier_map):
-        rest = [m.id for m in machine.members if m.has_usable and m.id not in target.nodes]
-        if rest and any(member.id == target.node for member in machine.members):
-            name = machine.name if machine.name != target.name else rest[0]
+        is_target_machine = any(member.id == target.node for member in machine.members)
+        in_service = [
+            member.id
+            for member in machine.members
+            if member.has_usable and member.id not in target.nodes
+        ]
+        if is_target_machine and in_service:
+            # Do not suggest the name that the operator has just drained.
+            name = machine.name if machine.name != target.name else in_service[0]
             advice = f"run `tiercluster node drain {name}` before you turn it off"
-            text = f"still in service on the same machine: {listed(rest)}; {advice}"
+            text = f"still in service on the same machine: {listed(in_service)}; {advice}"
             click.echo(f"warning: {text}", err=True)
 
 
@@ -343,8 +397,8 @@ def wait_until_none(
         Stop: The time has run out. The exit code is 5 with --wait, and otherwise 1.
     """
     deadline = monotonic() + timeout_s
-    printed = ""
-    progress_left = inf
+    last_line = ""
+    print_at_remaining_s = inf  # The next progress line is due once this much time remains.
     while True:
         try:
             view = read_view(admin)
@@ -354,35 +408,39 @@ def wait_until_none(
         except (Unavailable, DeadlineExceeded) as error:
             view = None
             reasons = [str(error)]
-        text = listed(reasons, MAX_REASONS, "; ")
-        left = deadline - monotonic()
-        if left <= 0:
+
+        remaining_s = deadline - monotonic()
+        if remaining_s <= 0:
+            text = listed(reasons, MAX_REASONS, "; ")
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
-        if (
-            has_wait_flag
-            and left <= progress_left
-            and (line := _progress(reasons, view)) != printed
-        ):
-            printed = line
-            print_note(f"waiting: {printed}")
-            progress_left = left - PROGRESS_S
-        _pause(admin, view, min(left, POLL_S))
+
+        if has_wait_flag and remaining_s <= print_at_remaining_s:
+            line = _format_progress(reasons, view)
+            if line != last_line:
+                print_note(f"waiting: {line}")
+                last_line = line
+                print_at_remaining_s = remaining_s - PROGRESS_S
+
+        _pause(admin, view, min(remaining_s, POLL_S))
 
 
-def _progress(reasons: Sequence[str], view: View | None) -> str:
-    """Join the reasons to wait into a line, with one figure in place of the routine ones."""
-    if view is None:  # no error yet: the nodes may be starting
+def _format_progress(reasons: Sequence[str], view: View | None) -> str:
+    """Join the reasons to wait into a line. Routine reasons are replaced by the repair progress."""
+    if view is None:  # The nodes may still be starting, so do not word this as an error.
         text = listed(reasons, MAX_REASONS, "; ")
         return text.replace("no member reachable", "for a node to answer")
+
     routine = {finding.text for finding in findings(view) if finding.kind in ROUTINE}
     shown = [reason for reason in reasons if reason not in routine]
-    if repair := view.repair:
+    repair = view.repair
+    if repair:
         shown.append(repair.text)
     return listed(shown, MAX_REASONS, "; ") or "the nodes are catching up"
 
 
 def _pause(admin: Admin, view: View | None, pause_s: float) -> None:
+    """Wait for ``pause_s`` seconds, or less if the tier map changes in the meantime."""
     if view is None:
         time.sleep(pause_s)
         return

@@ -25,7 +25,7 @@ from tiercluster.node.monitoring.health.findings import (
 )
 from tiercluster.node.monitoring.health.machines import FEW_MEMBERS, Machine, is_grouped, machines
 from tiercluster.node.monitoring.health.view import View
-from tiercluster.tiermap import Member, NodeState, listed
+from tiercluster.tiermap import TIERS, Member, NodeState, listed
 
 from .documents import Sums, cluster_document, hit_ratio, is_exception, sums_of, tier_document
 from .proposals import find_members, wait_until_none
@@ -103,29 +103,37 @@ def status(
     if wait or redundant:
         with open_admin(invocation) as admin:
             view = wait_until_none(partial(_reasons_to_wait, redundant=redundant), admin, timeout)
-        for note in _advised(view, OF_LAYOUT):
+        for note in _findings_with_advice(view, OF_LAYOUT):
             print_note(f"note: {note}")
     else:
         view = fetch_view(invocation)
+
     only = find_members(view.map, name) if name else None
     if as_json:
         print_json(cluster_document(view, only))
     else:
-        click.echo(headline(view))
-        found = notes(view)
-        for note in found:
-            click.echo(note)
-        if found:
-            click.echo("`tiercluster doctor` says what to do")
-        shown = Tables([], tier_rows(view, only)) if only else tables(view)
-        for columns, rows in ((MACHINE_COLUMNS, shown.machines), (TIER_COLUMNS, shown.tiers)):
-            if rows:
-                click.echo()
-                print_table(columns, rows)
-        if shown.hint:
-            click.echo(shown.hint)
+        _print_status(view, only)
+
     if not view.has_quorum:
         ctx.exit(Code.UNREACHABLE)
+
+
+def _print_status(view: View, only: Sequence[Member] | None) -> None:
+    """Print the headline, any problems, and the tables, for the members in ``only`` or for all."""
+    click.echo(headline(view))
+    problems = notes(view)
+    for problem in problems:
+        click.echo(problem)
+    if problems:
+        click.echo("`tiercluster doctor` says what to do")
+
+    content = Tables(machines=[], tiers=tier_rows(view, only)) if only else tables(view)
+    for columns, rows in ((MACHINE_COLUMNS, content.machines), (TIER_COLUMNS, content.tiers)):
+        if rows:
+            click.echo()
+            print_table(columns, rows)
+    if content.hint:
+        click.echo(content.hint)
 
 
 def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
@@ -136,10 +144,14 @@ def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
     """
     if _is_electing(view):
         return ["the new voters have not elected a leader yet"]
-    found = causes(awaited(view))
-    others = [finding for finding in found if finding.kind is not FindingKind.OTHER_VERSION]
-    reasons = [finding.text for finding in others or found]
-    return reasons or (_single_points(view) if redundant else [])
+
+    pending = causes(awaited(view))
+    significant = [finding for finding in pending if finding.kind is not FindingKind.OTHER_VERSION]
+    if significant:
+        return [finding.text for finding in significant]
+    if pending:
+        return [finding.text for finding in pending]
+    return _single_points_of_failure(view) if redundant else []
 
 
 def _is_electing(view: View) -> bool:
@@ -148,19 +160,20 @@ def _is_electing(view: View) -> bool:
     That is so if the latest change of the tier map changed the voters, and all voters respond.
     """
     tier_map = view.map
-    is_new = not view.has_quorum and tier_map.voters_since == tier_map.version
-    return is_new and all(voter.id in view.statuses for voter in tier_map.voters)
+    voters_just_changed = tier_map.voters_since == tier_map.version
+    all_voters_respond = all(voter.id in view.statuses for voter in tier_map.voters)
+    return not view.has_quorum and voters_just_changed and all_voters_respond
 
 
-def _single_points(view: View) -> list[str]:
+def _single_points_of_failure(view: View) -> list[str]:
     """Return the reasons why losing one host or zone would end the quorum, or lose values."""
-    reasons = _advised(view, (*SINGLE_POINTS, FindingKind.TIER_LIMITED))
+    reasons = _findings_with_advice(view, (*SINGLE_POINTS, FindingKind.TIER_LIMITED))
     if not reasons and view.map.copies == 1:
         return ["values have no replicas, which takes three nodes and --replicas 2 or more"]
     return reasons
 
 
-def _advised(view: View, kinds: Sequence[FindingKind]) -> list[str]:
+def _findings_with_advice(view: View, kinds: Sequence[FindingKind]) -> list[str]:
     return [
         f"{finding.text}; {finding.advice}" for finding in findings(view) if finding.kind in kinds
     ]
@@ -177,11 +190,11 @@ def headline(view: View) -> str:
     return (
         f"cluster {view.map.cluster}   map version {view.version}   "
         f"leader {view.leader or 'none'}   quorum {'yes' if view.has_quorum else 'NO'}   "
-        f"nodes {up}/{len(nodes)} UP{_idle(view)}"
+        f"nodes {up}/{len(nodes)} UP{_describe_idle_nodes(view)}"
     )
 
 
-def _idle(view: View) -> str:
+def _describe_idle_nodes(view: View) -> str:
     idle = [finding.who for finding in findings(view) if finding.kind in IDLE]
     return f", {listed(idle)} not serving" if idle else ""
 
@@ -197,36 +210,56 @@ def notes(view: View) -> list[str]:
         if finding.kind not in (*SHOWN, *OF_LAYOUT)
     ]
     lines = listed(texts, MAX_NOTES, "\n").splitlines()
-    if lines and (repair := view.repair):
+
+    repair = view.repair if lines else None
+    if repair:
         lines.append(f"repair: {repair.text}")
     return lines
 
 
 def tables(view: View) -> Tables:
-    found = machines(view.map)
-    if not is_grouped(found):
-        return Tables([], tier_rows(view, view.map.present))
-    sums = [sums_of(view, machine) for machine in found]
-    rows = list(map(_machine_row, found, sums))
+    """Build the rows of the status tables, with less detail for a larger cluster."""
+    all_machines = machines(view.map)
+    if not is_grouped(all_machines):
+        return Tables(machines=[], tiers=tier_rows(view, view.map.present))
+
+    machine_rows = []
+    all_tier_rows = []
+    problem_rows = []
+    for machine in all_machines:
+        sums = sums_of(view, machine)
+        machine_rows.append(_machine_row(machine, sums))
+        for row in tier_rows(view, machine.members):
+            all_tier_rows.append(row)
+            _, state, *_ = row
+            if is_exception(str(state), sums):
+                problem_rows.append(row)
+
     if len(view.map.present) <= FEW_MEMBERS:
-        return Tables(rows, tier_rows(view, [m for machine in found for m in machine.members]))
-    out = [
-        row
-        for machine, machine_sums in zip(found, sums, strict=True)
-        for row in tier_rows(view, machine.members)
-        if is_exception(str(row[1]), machine_sums)
-    ]
-    more = f"and {len(out) - MAX_EXCEPTIONS} more; " if len(out) > MAX_EXCEPTIONS else ""
-    hint = f"{more}`tiercluster status {found[0].name}` lists all tiers of that machine"
-    return Tables(rows, out[:MAX_EXCEPTIONS], hint)
+        return Tables(machine_rows, all_tier_rows)
+
+    # In a large cluster, list only the tiers that are out of service.
+    hint = f"`tiercluster status {all_machines[0].name}` lists all tiers of that machine"
+    if len(problem_rows) > MAX_EXCEPTIONS:
+        hint = f"and {len(problem_rows) - MAX_EXCEPTIONS} more; {hint}"
+    return Tables(machine_rows, problem_rows[:MAX_EXCEPTIONS], hint)
 
 
 def _machine_row(machine: Machine, sums: Sums) -> tuple[object, ...]:
-    count = len(machine.members)
-    ups = f"{sums.up}/{count}", f"{sums.tiers_up}/{3 * count}"
-    sizes = short_size(sums.bytes), short_size(sums.capacity_bytes)
-    numbers = (sums.entries, *sizes, hit_ratio(sums.hits, sums.misses)) if sums.up else ("-",) * 4
-    return machine.name, machine.zone or "-", sums.state, *ups, *numbers
+    """Return a machine's row for MACHINE_COLUMNS, with dashes if no member has answered."""
+    member_count = len(machine.members)
+    members_up = f"{sums.up}/{member_count}"
+    tiers_up = f"{sums.tiers_up}/{len(TIERS) * member_count}"
+
+    statistics: tuple[object, ...] = ("-",) * 4
+    if sums.up:
+        statistics = (
+            sums.entries,
+            short_size(sums.bytes),
+            short_size(sums.capacity_bytes),
+            hit_ratio(sums.hits, sums.misses),
+        )
+    return machine.name, machine.zone or "-", sums.state, members_up, tiers_up, *statistics
 
 
 def tier_rows(view: View, members: Sequence[Member]) -> list[tuple[object, ...]]:

@@ -78,57 +78,78 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
     with open_admin(invocation_of(ctx)) as admin:
         view = read_view(admin)
         before = view.map
-        is_unsafe = _warn_of_failed_disks(view)
-        if not yes and sys.stdin.isatty():
-            names = f"all {len(before.up)} running nodes of cluster {before.cluster}"
-            click.confirm(f"Stop {names}?", abort=True, err=True)
-        elif is_unsafe and not yes:
-            raise Stop(Code.REFUSED, "nothing was stopped; to stop all the same, pass --yes")
+        _confirm_stop(view, yes=yes)
         decided = proposals.propose(admin, StopCluster(**proposals.envelope()), "stop")
         print_note(f"the cluster is stopping (map version {decided.version})")
         if not wait:
             if as_json:
                 print_json({"version": decided.version, "nodes": []})
             return
-        after = _last_map(admin, before, decided.version, monotonic() + timeout)
+
+        after = _watch_shutdown(admin, before, decided.version, monotonic() + timeout)
         _wait_for_exits(admin)
-    found = outcomes(before, after, decided.version)
+
+    results = outcomes(before, after, decided.version)
     if as_json:
-        print_json({"version": decided.version, "nodes": [outcome._asdict() for outcome in found]})
+        print_json(
+            {"version": decided.version, "nodes": [outcome._asdict() for outcome in results]}
+        )
     else:
-        rows = [["-" if cell is None else cell for cell in outcome] for outcome in found]
+        rows = [["-" if cell is None else cell for cell in outcome] for outcome in results]
         print_table(("id", "#saved", "#lost", "note"), rows)
-    was_up = {member.id for member in before.up}
-    if problems := list(_problems([outcome for outcome in found if outcome.id in was_up])):
+
+    stopped_ids = {member.id for member in before.up}
+    problems = list(
+        _describe_problems([outcome for outcome in results if outcome.id in stopped_ids])
+    )
+    if problems:
         raise Stop(Code.FAILED, ". ".join(problems))
+
+
+def _confirm_stop(view: View, *, yes: bool) -> None:
+    """Ask before stopping the cluster. Without a terminal, refuse a stop that may lose values."""
+    is_unsafe = _warn_of_failed_disks(view)
+    if yes:
+        return
+
+    if sys.stdin.isatty():
+        nodes = f"all {len(view.map.up)} running nodes of cluster {view.map.cluster}"
+        click.confirm(f"Stop {nodes}?", abort=True, err=True)
+    elif is_unsafe:
+        raise Stop(Code.REFUSED, "nothing was stopped; to stop all the same, pass --yes")
 
 
 def _warn_of_failed_disks(view: View) -> bool:
     """Name the disks that a stop may give up, and return whether there are any."""
-    unsafe = [f for f in findings(view) if f.kind is FindingKind.UNSAFE_STOP]
+    unsafe = [finding for finding in findings(view) if finding.kind is FindingKind.UNSAFE_STOP]
     for finding in unsafe:
         print_note(f"{finding.text}; {finding.advice}")
     return bool(unsafe)
 
 
-def _problems(found: list[Outcome]) -> Iterator[str]:
-    if lacking := ", ".join(outcome.id for outcome in found if outcome.lost):
+def _describe_problems(results: list[Outcome]) -> Iterator[str]:
+    """Yield error messages about the nodes that lost entries, or that did not report."""
+    nodes_with_losses = ", ".join(outcome.id for outcome in results if outcome.lost)
+    if nodes_with_losses:
         text = "values that no other node saved are lost; see its log for the cause"
-        yield f"not all entries were saved by {lacking}: {text}"
-    if silent := ", ".join(outcome.id for outcome in found if outcome.lost is None):
+        yield f"not all entries were saved by {nodes_with_losses}: {text}"
+
+    silent_nodes = ", ".join(outcome.id for outcome in results if outcome.lost is None)
+    if silent_nodes:
         text = "it crashed, is unreachable, or is still saving; look for `saved` in its log"
-        yield f"no report from {silent}: {text}"
+        yield f"no report from {silent_nodes}: {text}"
 
 
-def _last_map(admin: Admin, tier_map: TierMap, version: int, deadline: float) -> TierMap:
+def _watch_shutdown(admin: Admin, tier_map: TierMap, version: int, deadline: float) -> TierMap:
     """Watch a shutdown until no member is stopping or none answers; return the last tier map.
 
     ``version`` is the map version at which the shutdown began.
     """
-    while tier_map.version < version or any(m.stopping for m in tier_map.members):
+    while tier_map.version < version or any(member.stopping for member in tier_map.members):
         if monotonic() > deadline:
-            busy = [m.id for m in tier_map.up if not tier_map.stop.report_of(m)]
+            busy = [member.id for member in tier_map.up if not tier_map.stop.report_of(member)]
             raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the shutdown continues")
+
         try:
             newer = admin.watch(tier_map.version, proposals.POLL_S)
         except (Unavailable, DeadlineExceeded):
@@ -148,7 +169,8 @@ def _wait_for_exits(admin: Admin) -> None:
     with suppress(Unavailable, DeadlineExceeded):
         while monotonic() < deadline:
             tier_map = admin.hello()
-            if not tier_map.is_stopped or any(map(tier_map.is_back, tier_map.members)):
+            has_restarted_node = any(tier_map.is_back(member) for member in tier_map.members)
+            if not tier_map.is_stopped or has_restarted_node:
                 print_note("nodes are running again: something restarted them")
                 return
             time.sleep(proposals.POLL_S / 5)
@@ -156,13 +178,13 @@ def _wait_for_exits(admin: Admin) -> None:
 
 def outcomes(before: TierMap, after: TierMap, version: int) -> list[Outcome]:
     """Return what each member has saved in the shutdown that began at this map version."""
-    found = []
+    results = []
     for member in before.present:
         report = after.stop.report_of(member) if after.version >= version else None
         if report is not None:
-            found.append(Outcome(member.id, report.entries, report.lost))
+            results.append(Outcome(member.id, report.entries, report.lost))
         elif member.state is NodeState.DOWN:
-            found.append(Outcome(member.id, None, None, "it was DOWN"))
+            results.append(Outcome(member.id, saved=None, lost=None, note="it was DOWN"))
         else:
-            found.append(Outcome(member.id, None, None, "it did not report"))
-    return found
+            results.append(Outcome(member.id, saved=None, lost=None, note="it did not report"))
+    return results

@@ -72,10 +72,11 @@ def list_(ctx: click.Context, as_json: bool) -> None:
         print_json(document)
         return
     columns = ("ref", "state", "#generation", "#since", "#entries", "#size", "#hit ratio", "reason")
-    print_table(columns, [_row(tier) for tier in document])
+    print_table(columns, [_tier_row(tier) for tier in document])
 
 
-def _row(tier: dict[str, Any]) -> tuple[object, ...]:
+def _tier_row(tier: dict[str, Any]) -> tuple[object, ...]:
+    """Convert a tier's JSON document to its row in `tier list`."""
     return (
         tier["ref"],
         tier["state"],
@@ -129,23 +130,26 @@ def drain(
     wait_s = timeout if wait else None
     target = parse_target(ref)
     if dry_run:
-        _dry_run(ctx, target, force, as_json)
+        _print_drain_preview(ctx, target, force, as_json)
         return
     proposals.drain(invocation_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
 
 
-def _dry_run(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
+def _print_drain_preview(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
+    """Print what draining a tier would do, and exit with the code for a refusal if it applies."""
     if len(target.tiers) > 1:
         raise click.UsageError("--dry-run takes one tier at a time, such as n2/cold")
+
     with open_admin(invocation_of(ctx)) as admin:
         view = read_view(admin)
     member = proposals.find_target(view.map, target)
-    found = preview(view, member, proposals.drain_of(target, force=force))
+    prediction = preview(view, member, proposals.drain_of(target, force=force))
+
     if as_json:
-        print_json(found.document())
+        print_json(prediction.document())
     else:
-        click.echo("\n".join(found.lines()))
-    ctx.exit(Code.REFUSED if found.refused else Code.DONE)
+        click.echo("\n".join(prediction.lines()))
+    ctx.exit(Code.REFUSED if prediction.refused else Code.DONE)
 
 
 @tier.command()
@@ -190,15 +194,22 @@ def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
     target = parse_target(ref)
     with open_admin(invocation_of(ctx)) as admin:
         proposals.find_target(admin.hello(), target)
-        found = [_probed(admin.probe(r.node, str(r.tier)), r) for r in target.refs]
+        results = []
+        for tier_ref in target.refs:
+            report = admin.probe(tier_ref.node, str(tier_ref.tier))
+            results.append(_probe_document(report, tier_ref))
+
     if as_json:
-        print_json(found if len(found) > 1 else found[0])
+        print_json(results if len(results) > 1 else results[0])
     else:
-        print_table(("ref", "result", "#took ms", "failure"), [_probe_row(p) for p in found])
-    ctx.exit(Code.DONE if all(p["ok"] for p in found) else Code.FAILED)
+        rows = [_probe_row(result) for result in results]
+        print_table(("ref", "result", "#took ms", "failure"), rows)
+
+    all_passed = all(result["ok"] for result in results)
+    ctx.exit(Code.DONE if all_passed else Code.FAILED)
 
 
-def _probed(report: dict[str, Any], ref: TierRef) -> dict[str, Any]:
+def _probe_document(report: dict[str, Any], ref: TierRef) -> dict[str, Any]:
     return {"ref": str(ref), "ok": bool(report.get("ok")), **report}
 
 
@@ -227,7 +238,7 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         tier_map = admin.hello()
         proposals.find_target(tier_map, target)
         history = admin.events(0)
-        found = [_explained(tier_map, tier_ref, history) for tier_ref in target.refs]
+        found = [_explain_tier(tier_map, tier_ref, history) for tier_ref in target.refs]
     if as_json:
         documents = [_why_document(explanation) for explanation in found]
         print_json(documents if len(documents) > 1 else documents[0])
@@ -236,7 +247,7 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         _print_why(explanation)
 
 
-def _explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
+def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
     """Collect the current state of a tier, and the events that led to that state."""
     member: Member = proposals.find_target(tier_map, Target(ref.node, (ref.tier,)))
     record = member.tier(ref.tier)
@@ -250,7 +261,7 @@ def _explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[st
         "by": record.by,
         "since_version": record.since_version,
         "evidence": dict(record.evidence),
-        "history": [e for e in history if e.ref in (str(ref), ref.node)],
+        "history": [event for event in history if event.ref in (str(ref), ref.node)],
     }
 
 
@@ -310,33 +321,37 @@ class Preview:
 
     def document(self) -> dict[str, Any]:
         """Build the output of ``--json``. The counts of an unresponsive node are 0."""
-        held = (self.status or NodeStatus()).tier(self.ref.tier)
+        report = (self.status or NodeStatus()).tier(self.ref.tier)
         return {
             "ref": str(self.ref),
             "refused": self.refused or None,
-            "entries": held.entries,
-            "bytes": held.bytes,
+            "entries": report.entries,
+            "bytes": report.bytes,
             "goes_to": self.goes_to,
             "share_of_hits": self.share_of_hits,
         }
 
     def lines(self) -> list[str]:
         """Format the preview as lines of text for the operator."""
-        refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
         ref = self.ref
-        node = self.ref.node
-        share = self.share_of_hits
         if self.status is None:
-            return [f"dry run: {node} is not responding: {ref} cannot be counted", *refusal]
-        held = self.status.tier(ref.tier)
-        entries = f"{held.entries:,} entries ({short_size(held.bytes)})"
-        return [
-            f"dry run: {ref} has {entries}; they would go to {self.goes_to}",
-            f"{node} has had no hits since it started"
-            if share is None
-            else f"it has answered {share:.1%} of the hits of {node} since that node started",
-            *refusal,
-        ]
+            lines = [f"dry run: {ref.node} is not responding: {ref} cannot be counted"]
+        else:
+            report = self.status.tier(ref.tier)
+            entries = f"{report.entries:,} entries ({short_size(report.bytes)})"
+            lines = [f"dry run: {ref} has {entries}; they would go to {self.goes_to}"]
+
+            share = self.share_of_hits
+            if share is None:
+                lines.append(f"{ref.node} has had no hits since it started")
+            else:
+                lines.append(
+                    f"it has answered {share:.1%} of the hits of {ref.node} since that node started"
+                )
+
+        if self.refused:
+            lines.append(f"the cluster would refuse it: {self.refused}")
+        return lines
 
 
 def preview(view: View, member: Member, drain: Drain) -> Preview:
@@ -346,11 +361,15 @@ def preview(view: View, member: Member, drain: Drain) -> Preview:
     refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""
     if not (refused or drain.force):
         refused = loss_by(drain, view.map, view.statuses.get)
-    return Preview(ref, refused, _goes_to(view, member, ref.tier), view.statuses.get(ref.node))
+    return Preview(
+        ref, refused, _describe_destination(view, member, ref.tier), view.statuses.get(ref.node)
+    )
 
 
-def _goes_to(view: View, member: Member, drained: Tier) -> str:
-    for tier in TIERS[TIERS.index(drained) + 1 :]:
+def _describe_destination(view: View, member: Member, drained: Tier) -> str:
+    """Describe where a drained tier's entries would go: to a lower tier, or to other nodes."""
+    lower_tiers = TIERS[TIERS.index(drained) + 1 :]
+    for tier in lower_tiers:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
     if drained is Tier.COLD and not refusal_of_unplacing(view.map, member.id):

@@ -56,18 +56,21 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
       tiercluster top
       tiercluster top --interval 5 --count 12 --json >> status.jsonl
     """
-    with suppress(KeyboardInterrupt), closing(_readings(invocation_of(ctx), interval)) as endless:
+    with (
+        suppress(KeyboardInterrupt),
+        closing(_poll_cluster(invocation_of(ctx), interval)) as endless,
+    ):
         readings = itertools.islice(endless, count)
         if as_json:
             _print_documents(readings)
         elif sys.stdout.isatty() and not console().is_dumb_terminal:
-            _show(_frames(readings))
+            _show_full_screen(_render_frames(readings))
         else:
-            for screen in _frames(readings):
+            for screen in _render_frames(readings):
                 print_lines(Group(screen, ""))
 
 
-def _readings(invocation: Invocation, interval: float) -> Generator[Reading, None, None]:
+def _poll_cluster(invocation: Invocation, interval: float) -> Generator[Reading, None, None]:
     """Yield the cluster's state at each refresh, or the error if it cannot be read.
 
     An error in the very first reading is raised instead.
@@ -87,59 +90,68 @@ def _print_documents(readings: Iterable[Reading]) -> None:
         if isinstance(reading, View):
             print_json(cluster_document(reading), one_line=True)
         else:
-            print_note(_problem(reading))
+            print_note(_describe_error(reading))
 
 
-def _show(frames: Iterator[RenderableType]) -> None:
+def _show_full_screen(frames: Iterator[RenderableType]) -> None:
     """Display the frames in full-screen mode. If they run out, the last frame stays visible."""
-    last = next(frames)  # an unreachable cluster is reported before the screen changes
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # restores the screen, too
-    live = Live(last, console=console(), screen=True, auto_refresh=False)
-    try:  # not `with`, which would not restore the screen after a signal during the first frame
+    # Fetch a frame first, so that an unreachable cluster is reported before the screen changes.
+    current_frame = next(frames)
+    # Treat SIGTERM like Ctrl-C, so that it restores the screen too.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    # `with live:` would not restore the screen after a signal during the first frame.
+    live = Live(current_frame, console=console(), screen=True, auto_refresh=False)
+    try:
         live.start(refresh=True)
-        for last in frames:
-            live.update(last, refresh=True)
+        for current_frame in frames:
+            live.update(current_frame, refresh=True)
     finally:
         live.stop()
-    console().print(last)
+
+    console().print(current_frame)
 
 
-def _frames(readings: Iterable[Reading]) -> Iterator[RenderableType]:
+def _render_frames(readings: Iterable[Reading]) -> Iterator[RenderableType]:
     """Render each reading of the cluster as the contents of the screen.
 
     An error replaces the tables, which would otherwise show a dead cluster as UP.
     """
-    before: View | None = None
-    before_at = 0.0
+    previous: View | None = None
+    previous_at = 0.0
     for reading in readings:
         if not isinstance(reading, View):
-            yield Text(_problem(reading), style="bold red")
+            yield Text(_describe_error(reading), style="bold red")
             continue
+
         now = monotonic()
-        yield frame(reading, lookups_per_s(before, reading, now - before_at) if before else {})
-        before = reading
-        before_at = now
+        rates = lookups_per_s(previous, reading, now - previous_at) if previous else {}
+        yield frame(reading, rates)
+        previous = reading
+        previous_at = now
 
 
-def _problem(error: TierclusterError) -> str:
+def _describe_error(error: TierclusterError) -> str:
     return f"no member is responding: {one_line(str(error))}"
 
 
 def frame(view: View, rates: dict[str, float]) -> Group:
     """Render one screen: the headline, the notes, and the tables of machines and tiers."""
-    shown = tables(view)
+    content = tables(view)
     parts: list[RenderableType] = [Text(headline(view), style="bold")]
     parts += [Text(note, style="yellow") for note in notes(view)]
-    for columns, rows in ((MACHINE_COLUMNS, shown.machines), (TIER_COLUMNS, shown.tiers)):
+
+    for columns, rows in ((MACHINE_COLUMNS, content.machines), (TIER_COLUMNS, content.tiers)):
         if rows:
-            with_rates = [(*row, _rate(rates.get(str(row[0])))) for row in rows]
+            # The first cell of each row names the machine or the tier.
+            with_rates = [(*row, _format_rate(rates.get(str(row[0])))) for row in rows]
             parts += [Text(""), table((*columns, "#lookups/s"), with_rates)]
-    if shown.hint:
-        parts.append(Text(shown.hint))
+    if content.hint:
+        parts.append(Text(content.hint))
     return Group(*parts)
 
 
-def _rate(rate: float | None) -> str:
+def _format_rate(rate: float | None) -> str:
     return "-" if rate is None else f"{rate:.0f}"
 
 
@@ -148,23 +160,28 @@ def lookups_per_s(before: View, after: View, seconds: float) -> dict[str, float]
 
     A tier is omitted if its node did not answer, or if a restart has reset its counters.
     """
-    old = _lookups(before)
-    new = _lookups(after)
+    old = _count_lookups(before)
+    new = _count_lookups(after)
     rates = {
         ref: (count - old[ref]) / seconds
         for ref, count in new.items()
         if ref in old and count >= old[ref] and seconds > 0
     }
-    found = machines(after.map)
-    if not is_grouped(found):
+
+    all_machines = machines(after.map)
+    if not is_grouped(all_machines):
         return rates
-    for machine in found:  # every lookup begins in the hot tier
-        if hot_rates := [rates[ref] for m in machine.members if (ref := f"{m.id}/hot") in rates]:
+
+    # Every lookup begins in the hot tier, so a machine's rate is the sum over its hot tiers.
+    for machine in all_machines:
+        hot_refs = [f"{member.id}/hot" for member in machine.members]
+        hot_rates = [rates[ref] for ref in hot_refs if ref in rates]
+        if hot_rates:
             rates[machine.name] = sum(hot_rates)
     return rates
 
 
-def _lookups(view: View) -> dict[str, int]:
+def _count_lookups(view: View) -> dict[str, int]:
     return {
         f"{node}/{report.tier}": report.hits + report.misses
         for node, status in view.statuses.items()

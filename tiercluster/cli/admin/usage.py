@@ -6,7 +6,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from operator import attrgetter
 
 import click
 
@@ -78,25 +77,35 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
     if as_json:
         print_json(namespaces_document(summary))
     else:
-        usages = [usage for usage in summary.usages if usage != Usage(None)]
-        if any(usage.limit_bytes for usage in usages):
-            rows = [_row(usage) + _quota_cells(usage) for usage in usages]
-            print_table(COLUMNS + QUOTA_COLUMNS, rows)
-        else:
-            print_table(COLUMNS, [_row(usage) for usage in usages])
-        for usage in filter(attrgetter("denied"), summary.usages):
-            click.echo(f"requests denied in {label_of(usage.namespace)}: {usage.denied:,}")
+        _print_namespaces(summary)
     if summary.is_sampled:
         print_note("entries and sizes are estimated from a sample")
 
 
+def _print_namespaces(summary: Summary) -> None:
+    """Print a table of the namespaces, with columns for quotas only if some namespace has one."""
+    empty_remainder = Usage(None)  # the row "(other)", if it has nothing to show
+    usages = [usage for usage in summary.usages if usage != empty_remainder]
+    if any(usage.limit_bytes for usage in usages):
+        rows = [_usage_row(usage) + _quota_cells(usage) for usage in usages]
+        print_table(COLUMNS + QUOTA_COLUMNS, rows)
+    else:
+        print_table(COLUMNS, [_usage_row(usage) for usage in usages])
+
+    for usage in summary.usages:
+        if usage.denied:
+            click.echo(f"requests denied in {label_of(usage.namespace)}: {usage.denied:,}")
+
+
 def _quota_cells(usage: Usage) -> tuple[object, ...]:
-    if not (limit := usage.limit_bytes):
+    """Return a namespace's cells for QUOTA_COLUMNS, or dashes if it has no quota."""
+    limit = usage.limit_bytes
+    if not limit:
         return ("-",) * len(QUOTA_COLUMNS)
     return short_size(limit), f"{usage.charged_bytes / limit:.0%}", usage.evicted, usage.refused
 
 
-def _row(usage: Usage) -> tuple[object, ...]:
+def _usage_row(usage: Usage) -> tuple[object, ...]:
     sizes = short_size(usage.size_bytes), short_size(usage.largest_bytes)
     reads = usage.hits, usage.misses, hit_ratio(usage.hits, usage.misses)
     return label_of(usage.namespace), usage.entries, *sizes, *reads
@@ -135,63 +144,92 @@ def keys(
         raise click.UsageError(
             "pass either --hot or --big; to list all keys, use `tiercluster scan`"
         )
+
     summary = summary_of(ctx, TopKeysQuery(recount=big), limit, timeout)
-    ranked = summary.hot if hot else summary.big
-    # An encoded key is the length of its namespace in one byte, the namespace, and the key.
-    found = [(namespace_of(encoded), encoded[1 + encoded[0] :], n) for encoded, n in ranked]
+    _print_top_keys(summary, by_reads=hot, as_json=as_json)
+
+
+def _print_top_keys(summary: Summary, *, by_reads: bool, as_json: bool) -> None:
+    """Print the most frequently read keys with their rates, or the largest with their sizes."""
+    ranking = summary.hot if by_reads else summary.big
     if as_json:
-        figure = "reads_per_s" if hot else "bytes"
-        listed = [
-            {"namespace": decode_text(namespace), "key": decode_text(key), figure: round(n, 2)}
-            for namespace, key, n in found
+        metric = "reads_per_s" if by_reads else "bytes"
+        documents = [
+            {
+                "namespace": decode_text(namespace_of(encoded_key)),
+                "key": decode_text(_strip_namespace(encoded_key)),
+                metric: round(amount, 2),
+            }
+            for encoded_key, amount in ranking
         ]
-        print_json({"keys": listed, "partial": list(summary.gaps)})
+        print_json({"keys": documents, "partial": list(summary.gaps)})
         return
-    heading, show = ("#reads/s", "{:.2f}".format) if hot else ("#size", short_size)
-    rows = [(show(n), label_of(namespace), printable(key)) for namespace, key, n in found]
+
+    rows = []
+    for encoded_key, amount in ranking:
+        amount_text = f"{amount:.2f}" if by_reads else short_size(amount)
+        namespace = label_of(namespace_of(encoded_key))
+        rows.append((amount_text, namespace, printable(_strip_namespace(encoded_key))))
+    heading = "#reads/s" if by_reads else "#size"
     print_table((heading, "namespace", "key"), rows)
+
+
+def _strip_namespace(encoded_key: bytes) -> bytes:
+    """Remove the namespace, and the leading byte that gives its length, from an encoded key."""
+    namespace_length = encoded_key[0]
+    return encoded_key[1 + namespace_length :]
 
 
 def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
     """Combine the usage statistics of all nodes, and warn on stderr if they are incomplete."""
-    until = monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
-        while True:  # a failover meanwhile voids the counts of all nodes
-            reports = _reports(admin, [m.id for m in up_members(tier_map)], query, until)
-            ring_version = tier_map.ring_version
+        # A failover changes the hash ring and invalidates all counts, so ask again after one.
+        while True:
+            nodes = [member.id for member in up_members(tier_map)]
+            reports = _collect_reports(admin, nodes, query, deadline)
+            previous_ring_version = tier_map.ring_version
             tier_map = admin.hello()
-            if tier_map.ring_version == ring_version or monotonic() >= until:
+            if tier_map.ring_version == previous_ring_version or monotonic() >= deadline:
                 break
+
     if not reports:
         raise Stop(Code.UNREACHABLE, "no node responded; run `tiercluster doctor` to find out why")
+
     summary = summarize(tier_map, reports, limit)
-    if not query.recount:  # only reads are wanted
+    if not query.recount:  # Only read rates are wanted, so missing counts do not matter.
         summary = replace(summary, count_gaps=())
     elif any(report.is_counting for report in reports.values()):
-        late = (
+        warning = (
             "some nodes are still counting, so their figures are old or missing: increase --timeout"
         )
-        summary = replace(summary, count_gaps=(*summary.count_gaps, late))
+        summary = replace(summary, count_gaps=(*summary.count_gaps, warning))
+
     for gap in summary.gaps:
         print_note(f"partial figures: {gap}")
     return summary
 
 
-def _reports(admin: Admin, nodes: list[str], query: Query, until: float) -> dict[str, NodeUsage]:
+def _collect_reports(
+    admin: Admin, nodes: list[str], query: Query, deadline: float
+) -> dict[str, NodeUsage]:
     """Return the latest usage report of each node that answers, by node ID.
 
     If the query starts a recount, the nodes are polled until they finish, or until the deadline.
     """
     answers: dict[str, NodeUsage | None] = {}
-    waits = query.recount
+    waits_for_recount = query.recount
+    pending_nodes = nodes
     with ThreadPoolExecutor(MAX_CONCURRENT) as pool:
         while True:
-            ask = partial(admin.usage_of, query=query)
-            answers.update(zip(nodes, pool.map(ask, nodes), strict=True))
+            new_answers = pool.map(partial(admin.usage_of, query=query), pending_nodes)
+            answers.update(zip(pending_nodes, new_answers, strict=True))
             reports = {node: report for node, report in answers.items() if report is not None}
-            nodes = [node for node, report in reports.items() if report.is_counting]
-            if not (waits and nodes) or monotonic() >= until:
+
+            pending_nodes = [node for node, report in reports.items() if report.is_counting]
+            if not waits_for_recount or not pending_nodes or monotonic() >= deadline:
                 return reports
-            query = type(query)(recount=False)
+
+            query = type(query)(recount=False)  # Further polls must not start another recount.
             time.sleep(POLL_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 import click
 
@@ -79,8 +80,8 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
       tiercluster voter add n4
     """
     with open_admin(invocation_of(ctx)) as admin:
-        raft = _raft_of(admin, admin.hello(), id_, timeout)
-        _change(admin, id_, raft, timeout)
+        raft = _fetch_raft_address(admin, admin.hello(), id_, timeout)
+        _change_vote(admin, id_, raft, timeout)
         _print_voters(admin.hello(), as_json)
 
 
@@ -103,10 +104,11 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
       tiercluster voter remove n5
     """
     with open_admin(invocation_of(ctx)) as admin:
-        voters = [m.id for m in admin.hello().voters]
-        is_needed = id_ in voters and len(voters) == ENOUGH_VOTERS
-        if not (is_needed and hand_over_vote(admin, id_, timeout)):
-            _change(admin, id_, "", timeout)
+        voters = [member.id for member in admin.hello().voters]
+        needs_successor = id_ in voters and len(voters) == ENOUGH_VOTERS
+        was_handed_over = needs_successor and hand_over_vote(admin, id_, timeout)
+        if not was_handed_over:
+            _change_vote(admin, id_, raft="", timeout=timeout)
         _print_voters(admin.hello(), as_json, old=id_)
 
 
@@ -157,48 +159,65 @@ def recover(
     """
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
-        command = _recovery(admin, tier_map, id_, forget)
-        click.echo(_warning(tier_map, command), err=True)
+        command = _build_recovery_command(admin, tier_map, id_, forget)
+        click.echo(_recovery_warning(tier_map, command), err=True)
         if not force:
             raise Stop(Code.REFUSED, "nothing was changed: add --force to proceed")
+
         version = proposals.propose(admin, command, id_).version
-        if why := _achieve(admin, {id_: VoteIntent.RECOVER}, version, timeout):
-            raise Stop(Code.TIMED_OUT, why)
+        problem = _wait_for_votes(admin, {id_: VoteIntent.RECOVER}, version, timeout)
+        if problem:
+            raise Stop(Code.TIMED_OUT, problem)
         _print_voters(admin.hello(), as_json)
 
 
-def _recovery(admin: Admin, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
+def _build_recovery_command(
+    admin: Admin, tier_map: TierMap, node: str, forget: bool
+) -> RecoverVoters:
     """Build the command that makes a node the only Raft voter, after the quorum was lost.
 
     Raises:
         Stop: The node does not answer, or another member has a quorum or a newer tier map.
     """
     member = proposals.find_member(tier_map, node)
-    statuses = read_statuses(admin, tier_map.present)  # without a quorum none can rejoin
+    # Ask the members that are DOWN too, because without a quorum they cannot have rejoined.
+    statuses = read_statuses(admin, tier_map.present)
     if node not in statuses:
         running = (
             f"choose one of {', '.join(statuses)}" if statuses else "neither is any other member"
         )
         raise Stop(Code.FAILED, f"{node} is {member.state} and is not responding: {running}")
-    if deciding := [other for other in statuses if statuses[other].hears_quorum]:
-        raise Stop(Code.REFUSED, f"{deciding[0]} has a quorum: use `tiercluster voter replace`")
-    known = statuses[node].version
-    if newer := [other for other in statuses if statuses[other].version > known]:
-        raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: choose that node")
-    raft = statuses[node].raft
-    survivors = () if forget else tuple(m.id for m in up_members(tier_map) if m.id in statuses)
-    envelope = proposals.envelope()
-    return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)
 
+    for other, status in statuses.items():
+        if status.hears_quorum:
+            raise Stop(Code.REFUSED, f"{other} has a quorum: use `tiercluster voter replace`")
 
-def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
-    kept = ", ".join(command.survivors)
-    lost = ", ".join(m.id for m in tier_map.present if m.id not in command.survivors)
-    return WARNING.format(
-        node=command.node,
-        lost=(lost or "no node") if kept else "all unresponsive nodes",
-        cache=KEPT.format(kept=kept) if kept else "The whole cache will be emptied.",
+    map_version = statuses[node].version
+    for other, status in statuses.items():
+        if status.version > map_version:
+            raise Stop(Code.REFUSED, f"{other} has a newer map than {node}: choose that node")
+
+    # Only the survivors keep their cached values.
+    responding = tuple(member.id for member in up_members(tier_map) if member.id in statuses)
+    return RecoverVoters(
+        node=node,
+        raft=statuses[node].raft,
+        known=map_version,
+        survivors=() if forget else responding,
+        **proposals.envelope(),
     )
+
+
+def _recovery_warning(tier_map: TierMap, command: RecoverVoters) -> str:
+    """Explain which nodes and which cached values a recovery would give up."""
+    if command.survivors:
+        lost_ids = [member.id for member in tier_map.present if member.id not in command.survivors]
+        lost = ", ".join(lost_ids) or "no node"
+        cache = KEPT.format(kept=", ".join(command.survivors))
+    else:
+        lost = "all unresponsive nodes"
+        cache = "The whole cache will be emptied."
+    return WARNING.format(node=command.node, lost=lost, cache=cache)
 
 
 def hand_over_vote(admin: Admin, old: str, timeout: float) -> bool:
@@ -211,6 +230,13 @@ def hand_over_vote(admin: Admin, old: str, timeout: float) -> bool:
     return True
 
 
+class _VoteChange(NamedTuple):
+    """A node to make a voter at the address ``raft``, or to remove as a voter if that is empty."""
+
+    node: str
+    raft: str
+
+
 def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
     """Transfer a Raft vote from one node to another. This is safe to repeat if interrupted.
 
@@ -218,35 +244,39 @@ def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
     because it would make every majority harder to reach.
     """
     tier_map = admin.hello()
-    is_out = proposals.find_member(tier_map, old).state is not NodeState.UP
-    changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
-    if old == new or is_out or len(tier_map.voters) == MAX_VOTERS:
-        changes.reverse()
-    intents = _change(admin, *changes[0], timeout)
+    is_old_up = proposals.find_member(tier_map, old).state is NodeState.UP
+    addition = _VoteChange(new, raft=_fetch_raft_address(admin, tier_map, new, timeout))
+    removal = _VoteChange(old, raft="")
+
+    must_remove_first = old == new or not is_old_up or len(tier_map.voters) == MAX_VOTERS
+    first, second = (removal, addition) if must_remove_first else (addition, removal)
+
+    intents = _change_vote(admin, first.node, first.raft, timeout)
     try:
-        _change(admin, *changes[1], timeout, also=intents)
+        _change_vote(admin, second.node, second.raft, timeout, also=intents)
     except Stop as error:
-        half = f"{new} is now a voter" if changes[0][1] else f"{old} is no longer a voter"
-        voters = ", ".join(m.id for m in admin.hello().voters)
-        rest = f"{half}, and the voters are {voters}: repeat the command to finish"
-        raise Stop(error.code, f"{error.message}; {rest}") from error
+        progress = f"{new} is now a voter" if first.raft else f"{old} is no longer a voter"
+        voters = ", ".join(member.id for member in admin.hello().voters)
+        advice = f"{progress}, and the voters are {voters}: repeat the command to finish"
+        raise Stop(error.code, f"{error.message}; {advice}") from error
 
 
-def _raft_of(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:
+def _fetch_raft_address(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:
     """Ask a node for its Raft address, and retry for a while if the node is busy."""
     member = proposals.find_member(tier_map, node)
-    until = monotonic() + min(timeout, ANSWER_S)
+    deadline = monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
-        if (status := admin.status_of(member.id)) is not None:
+        status = admin.status_of(member.id)
+        if status is not None:
             return status.raft
-        if monotonic() >= until:
+        if monotonic() >= deadline:
             break
         time.sleep(POLL_S)
     text = f"{node} is {member.state} and is not responding: start it with --join, then try again"
     raise Stop(Code.FAILED, text)
 
 
-def _change(
+def _change_vote(
     admin: Admin, node: str, raft: str, timeout: float, also: Intents | None = None
 ) -> Intents:
     """Add or remove a voter, and wait until the change has taken effect.
@@ -261,16 +291,22 @@ def _change(
     Returns:
         The intent of this change, together with ``also``.
     """
-    intents = {**(also or {}), node: VoteIntent.GIVE if raft else VoteIntent.TAKE}
-    before = proposals.find_member(admin.hello(), node).raft
+    intents = dict(also or {})
+    intents[node] = VoteIntent.GIVE if raft else VoteIntent.TAKE
+
+    previous_raft = proposals.find_member(admin.hello(), node).raft
     version = _propose_change(admin, node, raft, timeout).version
-    if not (why := _achieve(admin, intents, version, timeout)):
+    problem = _wait_for_votes(admin, intents, version, timeout)
+    if not problem:
         return intents
+
+    # The wait has timed out. Cancel a pending change by proposing the previous state.
     tier_map = admin.hello()
-    if tier_map.version < version or tier_map.voter_change.node == node:
-        _propose_change(admin, node, before, timeout)
-        why = f"the change was canceled after {timeout:g} s: {why}"
-    raise Stop(Code.TIMED_OUT, why)
+    may_be_pending = tier_map.version < version or tier_map.voter_change.node == node
+    if may_be_pending:
+        _propose_change(admin, node, previous_raft, timeout)
+        problem = f"the change was canceled after {timeout:g} s: {problem}"
+    raise Stop(Code.TIMED_OUT, problem)
 
 
 def _propose_change(admin: Admin, node: str, raft: str, timeout: float) -> Decided:
@@ -282,49 +318,66 @@ def _propose_change(admin: Admin, node: str, raft: str, timeout: float) -> Decid
             return proposals.propose(admin, command, node)
         except NoQuorum as error:
             if monotonic() >= until:
-                raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
+                raise Stop(Code.UNREACHABLE, f"{error}: {_describe_voters(admin)}") from error
         time.sleep(POLL_S)
 
 
-def _achieve(admin: Admin, intents: Intents, version: int, timeout: float) -> str:
-    """Wait for changes of the voters to take effect; return "", or why the wait timed out."""
-    until = monotonic() + timeout
+def _wait_for_votes(admin: Admin, intents: Intents, version: int, timeout: float) -> str | None:
+    """Wait for the changes of voters that were committed at ``version`` to take effect.
+
+    Returns:
+        None on success, or else what was still missing when the time ran out.
+
+    Raises:
+        Stop: A conflicting change was made in the meantime.
+    """
+    deadline = monotonic() + timeout
     while True:
         try:
             progress = judge_votes(intents, version, read_view(admin))
-            why = _undecided(admin) if progress.step is Step.PROBE else "; ".join(progress.reasons)
+            problem = (
+                _test_quorum(admin) if progress.step is Step.PROBE else "; ".join(progress.reasons)
+            )
             if progress.step is Step.FAIL:
-                raise Stop(Code.FAILED, f"another change was made in the meantime: {why}")
+                raise Stop(Code.FAILED, f"another change was made in the meantime: {problem}")
         except (Unavailable, DeadlineExceeded) as error:
-            why = str(error)
-        if not why or monotonic() >= until:
-            return why
+            problem = str(error)
+
+        if not problem:
+            return None
+        if monotonic() >= deadline:
+            return problem
         time.sleep(POLL_S)
 
 
-def _undecided(admin: Admin) -> str:
-    """Test whether the voters can commit a command; return "", or why they cannot."""
+def _test_quorum(admin: Admin) -> str | None:
+    """Test whether the voters can commit a command; return why not, or None if they can."""
     try:
         admin.propose(Barrier(**proposals.envelope()))
     except NoQuorum:
-        return f"the voters were changed but have not reached agreement yet: {_missing(admin)}"
-    return ""
+        return (
+            f"the voters were changed but have not reached agreement yet: {_describe_voters(admin)}"
+        )
+    return None
 
 
-def _missing(admin: Admin) -> str:
+def _describe_voters(admin: Admin) -> str:
     """Return a message that lists the voters, and says which of them do not answer."""
-    voters = admin.hello().voters
-    silent = [m.id for m in voters if admin.status_of(m.id) is None]
-    named = f"the voters are {', '.join(m.id for m in voters)}"
-    if not silent:
-        return f"{named}, and all of them are responding: try again"
-    missing = ", ".join(silent)
-    return f"{named}, a majority of them must be running, and there is no response from {missing}"
+    voter_ids = [member.id for member in admin.hello().voters]
+    silent_ids = [node for node in voter_ids if admin.status_of(node) is None]
+
+    introduction = f"the voters are {', '.join(voter_ids)}"
+    if not silent_ids:
+        return f"{introduction}, and all of them are responding: try again"
+    return (
+        f"{introduction}, a majority of them must be running, "
+        f"and there is no response from {', '.join(silent_ids)}"
+    )
 
 
 def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
     """Print the current voters and advice. ``old`` names a node that has just lost its vote."""
-    voters = [m.id for m in tier_map.voters]
+    voters = [member.id for member in tier_map.voters]
     if as_json:
         print_json({"version": tier_map.version, "voters": voters})
     else:
@@ -334,12 +387,17 @@ def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
 
 
 def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
-    if tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in:
+    """Yield advice after a change of voters. ``old`` names a node that has lost its vote."""
+    has_just_recovered = tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in
+    if has_just_recovered:
         yield "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:
         yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
-    if len({m.machine for m in tier_map.present}) > 1:
-        yield from (f"{finding.text}; {finding.advice}" for finding in of_voters_together(tier_map))
+
+    machines = {member.machine for member in tier_map.present}
+    if len(machines) > 1:  # Only then could the voters be spread more widely.
+        for finding in of_voters_together(tier_map):
+            yield f"{finding.text}; {finding.advice}"
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:
         yield f"if {old} does not come back: `tiercluster node remove {old}`"

@@ -300,7 +300,7 @@ def _print_report(document: dict[str, Any]) -> None:
 
     rows = []
     for request_kind in ("read", "write"):
-        latencies = document[f"{request_kind}_to_ms"]
+        latencies = document[f"{request_kind}_ms"]
         if latencies:
             rows.append((request_kind, *latencies.values()))
     if rows:

@@ -368,11 +368,11 @@ def _choose_reader(setting_name: str, field_name: str, field_type: Any) -> Calla
     return _READERS[field_type]
 
 
-SETTINGS: dict[str, Setting] = {s.name: s for s in _list_settings(NodeSettings)}
-_BY_ENV = {s.env: s for s in SETTINGS.values()} | {
+SETTINGS: dict[str, Setting] = {setting.name: setting for setting in _list_settings(NodeSettings)}
+_BY_ENV = {setting.env: setting for setting in SETTINGS.values()} | {
     f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _TIER_NAMES
 }
-_TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
+_TABLES = {setting.path[0] for setting in SETTINGS.values() if len(setting.path) > 1}
 
 
 # --- The sources ----------------------------------------------------------------------------------

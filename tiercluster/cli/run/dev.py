@@ -604,11 +604,11 @@ def _read_save_reports(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]
     """
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()
-    for facts in _parse_log_events(_read_lines(plan.log, nodes.logged_before[plan.id])):
-        member = facts.get("shard", plan.id)
-        match facts.get("event"):
+    for log_fields in _parse_log_events(_read_lines(plan.log, nodes.logged_before[plan.id])):
+        member = log_fields.get("shard", plan.id)
+        match log_fields.get("event"):
             case "saved":
-                saved[member] = facts
+                saved[member] = log_fields
             case "shard_started":
                 saved.setdefault(member, NOT_OPENED)
                 removed.discard(member)
@@ -617,7 +617,8 @@ def _read_save_reports(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]
                 removed.discard(member)
             case "shard_removed" | "shard_dismissed":
                 removed.add(member)
-    return {member: facts for member, facts in saved.items() if member not in removed}
+
+    return {member: log_fields for member, log_fields in saved.items() if member not in removed}
 
 
 def _parse_log_events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
@@ -660,8 +661,8 @@ def _next_command(listen: str) -> str:
 
 
 def _ready_line(cluster: Sequence[NodePlan]) -> str:
-    ids = ",".join(p.id for p in cluster)
-    addresses = ",".join(p.listen for p in cluster)
+    ids = ",".join(plan.id for plan in cluster)
+    addresses = ",".join(plan.listen for plan in cluster)
     return f"ready nodes={ids} cluster={addresses} data={cluster[0].data.parent}"
 
 

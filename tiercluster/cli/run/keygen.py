@@ -344,6 +344,7 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
                 "the secret for pickles stays; if a token has leaked, rotate all credentials"
             )
         return
+
     if find_secret(None, os.environ) is not None:
         print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new tokens keep the old secret")
     if file.exists():

@@ -186,11 +186,15 @@ class Machine:
         self._announce = announce
         self._children = Children()
         self._events = self._children.events
+
+        # The main thread updates this state after each event, and the other threads read it.
         self._view = core.view()
         self._life = Life(monotonic(), "starting")
         self._seeds = core.seeds
         self._is_changing = True
-        self._commands: Inbox[Command | None] = Inbox(2 * MAX_SHARDS)  # None: look at the map
+
+        # Commands for the thread that polls the tier map. None only wakes that thread.
+        self._commands: Inbox[Command | None] = Inbox(2 * MAX_SHARDS)
         self._systemd = Supervisor(os.environ, lambda: self._life)
         self._is_asked_to_stop = False
 

@@ -173,7 +173,7 @@ class _Process:
         http: The address of the running process's HTTP port, once known.
         error: The last error that the process has printed since its start.
         has_joined: Whether the shard has joined the cluster. If so, only an operator can remove
-            it, and the supervisor does not undo that.
+            the shard, and the supervisor does not undo that.
         has_loan: Whether the shard may still use the disk size of the whole machine.
         has_served: Whether the shard has been ready at least once.
         has_left: Whether the tier map shows this left-over shard as removed.
@@ -215,9 +215,8 @@ class Supervision:
     def __init__(self, layout: Layout, now: float) -> None:
         self._layout = layout
         self._record = layout.record
-        self._is_layout_unchanged = layout.before == layout.record and layout.before.kept == len(
-            layout.nodes
-        )
+        had_same_shards = layout.before.kept == len(layout.nodes)
+        self._is_layout_unchanged = had_same_shards and layout.before == layout.record
 
         # Shard 0 and the shards of the previous run start at once. New shards wait for them.
         existing_shards = {0, *layout.before.disks}
@@ -248,19 +247,28 @@ class Supervision:
     def is_changing(self) -> bool:
         """Whether shards are still joining or leaving, so the tier map must be polled often."""
         processes = self._processes.values()
-        is_waiting = any(p.has_loan or (p.is_left_over and not p.has_left) for p in processes)
+        is_waiting = any(
+            process.has_loan or (process.is_left_over and not process.has_left)
+            for process in processes
+        )
         return not self.is_stopping and (is_waiting or not self._is_stable)
 
     @property
     def due(self) -> float:
         """The monotonic time at which to start the next shard process; infinite if none is due."""
-        waiting = (p.start_at for p in self._processes.values() if p.state is _State.WAITING)
+        waiting = (
+            process.start_at
+            for process in self._processes.values()
+            if process.state is _State.WAITING
+        )
         return min(waiting, default=math.inf)
 
     @property
     def seeds(self) -> tuple[str, ...]:
         """The addresses of the serving shards, from which the tier map can be fetched."""
-        serving = [p for p in self._processes.values() if p.state is _State.SERVING]
+        serving = [
+            process for process in self._processes.values() if process.state is _State.SERVING
+        ]
         return tuple(local_address(process.settings) for process in serving)
 
     def view(self) -> MachineView:
@@ -400,7 +408,7 @@ class Supervision:
     def _handle_dismissal(self, process: _Process, why: str) -> list[Action]:
         """Log that an operator has removed a shard, and shut down if no joined shard remains."""
         actions: list[Action] = [log("error", "shard_dismissed", shard=process.node, why=why)]
-        kept = (p for p in self._processes.values() if p.has_joined)
+        kept = (process for process in self._processes.values() if process.has_joined)
         if all(other.state is _State.GONE for other in kept):
             self._record_failure(Code.FAILED, why)
             actions += self._stop()
@@ -429,7 +437,9 @@ class Supervision:
 
         Otherwise a later run with fewer shards would start them, only to retire them.
         """
-        unstarted = {p.number for p in self._processes.values() if p.start_at == math.inf}
+        unstarted = {
+            process.number for process in self._processes.values() if process.start_at == math.inf
+        }
         disks = {n: disk for n, disk in self._record.disks.items() if n not in unstarted}
         return self._update_record(replace(self._record, disks=disks))
 
@@ -454,12 +464,16 @@ class Supervision:
     def _wanted_processes(self) -> list[_Process]:
         """Return the shards that should be serving: all that are neither retiring nor gone."""
         return [
-            p for p in self._processes.values() if not (p.is_left_over or p.state is _State.GONE)
+            process
+            for process in self._processes.values()
+            if not (process.is_left_over or process.state is _State.GONE)
         ]
 
     def _announce_if_ready(self) -> list[Action]:
         """Announce that the machine is ready, the first time that all wanted shards serve."""
-        if self._is_ready or any(p.state is not _State.SERVING for p in self._wanted_processes()):
+        if self._is_ready or any(
+            process.state is not _State.SERVING for process in self._wanted_processes()
+        ):
             return []
         self._is_ready = True
         return [Announce(self._processes[self._layout.settings.id].is_voter)]
@@ -511,13 +525,14 @@ class Supervision:
 
         A shard that was removed from the cluster earlier is first restored in the tier map.
         """
-        # A new node waits for the others. Where this machine is the whole cluster, it would
-        # otherwise be the only member that serves, and the disks of the others would be outdated.
+        # If this machine is the whole cluster, a new shard that started first would be the only
+        # serving member, and the disks of the existing shards would become outdated.
         existing_are_ready = all(
             process.has_served or process.state is _State.GONE
             for process in self._processes.values()
             if process.start_at < math.inf
         )
+
         actions: list[Action] = []
         for process, member in wanted:
             was_removed = member is not None and member.state is NodeState.LEFT
@@ -574,9 +589,20 @@ class Supervision:
     def _log_pending_change(self, tier_map: TierMap, left_over: list[_Process]) -> list[Action]:
         """Log that a change of --shards is still in progress, and what the operator can do."""
         voters = {member.id for member in tier_map.voters}
-        remedies = [f"`tiercluster voter remove {p.node}`" for p in left_over if p.node in voters]
+        remedies = [
+            f"`tiercluster voter remove {process.node}`"
+            for process in left_over
+            if process.node in voters
+        ]
         remedy = ", ".join(remedies) or "run `tiercluster status --wait` to see what is pending"
-        return [log("info", "shards_wait", left_over=[p.node for p in left_over], remedy=remedy)]
+        return [
+            log(
+                "info",
+                "shards_wait",
+                left_over=[process.node for process in left_over],
+                remedy=remedy,
+            )
+        ]
 
     def _update_record(self, record: Record) -> list[Action]:
         """Replace the record of the shards, and write it to disk if it has changed."""
