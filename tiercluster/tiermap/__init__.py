@@ -22,7 +22,6 @@ from .encoding import (
 )
 from .types import (
     DEFAULT_REPLICAS,
-    GIVEN_UP,
     LOST,
     MAX_EVENTS,
     MAX_MEMBERS,
@@ -37,8 +36,6 @@ from .types import (
     NO_STATE,
     ON_ETCD,
     READ_ONLY,
-    SLOW,
-    STOPPED,
     TIERS,
     AdminState,
     Event,
@@ -51,6 +48,7 @@ from .types import (
     NodeState,
     Outcome,
     OutcomeCode,
+    ReasonCode,
     RingEntries,
     Tier,
     TierMap,
@@ -132,7 +130,6 @@ else:
 
 __all__ = [
     "DEFAULT_REPLICAS",
-    "GIVEN_UP",
     "LOST",
     "MAX_EVENTS",
     "MAX_MEMBERS",
@@ -148,8 +145,6 @@ __all__ = [
     "NO_STATE",
     "ON_ETCD",
     "READ_ONLY",
-    "SLOW",
-    "STOPPED",
     "TIERS",
     "AbandonStep",
     "AdminState",
@@ -182,6 +177,7 @@ __all__ = [
     "OfferVote",
     "Outcome",
     "OutcomeCode",
+    "ReasonCode",
     "Rebalanced",
     "RecoverVoters",
     "RemoveNode",

@@ -246,11 +246,11 @@ def watch_ledger(
     writer = core.engine.ledger_writer
     store = core.engine.store
     unseen = set[bytes]()
-    holds = writer.holds
     change_unseen = store.ledger_index._change_unseen
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
-        is_held: bool = holds(origin, *rest)
+        # The method is looked up at each call, so that a bug can be planted in a running node.
+        is_held: bool = type(writer).holds(writer, origin, *rest)
         if (
             is_held
             and origin.keys
@@ -271,7 +271,7 @@ def watch_ledger(
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
     """Call ``declined`` with the key of each copy that a full disk does not take."""
-    intake = core.engine.receiver._intake
+    intake = core.engine.receiver.intake
     take = intake.take
 
     def watched_take(record: Record, *rest: Any) -> None:

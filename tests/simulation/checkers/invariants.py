@@ -35,7 +35,6 @@ from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
-    STOPPED,
     TIERS,
     Command,
     Health,
@@ -43,6 +42,7 @@ from tiercluster.tiermap import (
     Member,
     NodeJoined,
     NodeState,
+    ReasonCode,
     RecoverVoters,
     ReportUnreachable,
     Restore,
@@ -103,6 +103,12 @@ class Checkers:
         self._out_since: dict[TierRef, float] = {}
         self._newest = TierMap()
         self.steps = 0
+
+    def watch(self, key: bytes) -> None:
+        """Also check the owners and the copies of a key that is not in the world's plan."""
+        self._slots = sorted({*self._slots, slot_of(key)})
+        self._masks.clear()
+        self.copies.watch(key)
 
     # --- commits --------------------------------------------------------------------------------
 
@@ -185,7 +191,7 @@ class Checkers:
         now = new.member(node.name)
         if core is None or was is None or now is None or was.state is now.state:
             return
-        if now.reason == STOPPED:  # a stop of all had waited for this vote
+        if now.reason_code is ReasonCode.STOPPED:  # a stop of all had waited for this vote
             return
         knows = core.view.incarnation == was.incarnation and core.view.grantors == old.grantors
         if knows and node.clock() < core._lease.held_until:
@@ -302,6 +308,11 @@ class Checkers:
                 slots = [slot for bit, slot in enumerate(self._slots) if both >> bit & 1]
                 text = f"{node.name} and {other.name} both serve slots {slots}"
                 raise Violation("one owner at a time", text)
+
+    def servers_of(self, key: bytes) -> list[str]:
+        """Return the nodes that would answer a request for a watched key at this moment."""
+        bit = 1 << self._slots.index(slot_of(key))
+        return [node.name for node in self.nodes if self._served(node) & bit]
 
     def _served(self, node: SimNode) -> int:
         """Return a bit mask of the slots whose requests would pass the gate now."""
