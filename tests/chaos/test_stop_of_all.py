@@ -19,7 +19,7 @@ from tests.harness.machines import Machines
 from tests.harness.ports import free_block
 from tests.harness.process import NodeProcess, environment
 from tiercluster import Client
-from tiercluster.cli.run.dev import Nodes, plans, what_is_kept
+from tiercluster.cli.run.dev import Nodes, describe_saved_data, plans
 from tiercluster.errors import Unavailable
 
 pytestmark = pytest.mark.slow
@@ -165,7 +165,7 @@ def test_dev_does_not_cut_short_a_node_that_has_had_a_signal_too(
         wait_until(lambda: "asked_to_stop" in cluster[0].log.read_text(), "its stop has begun")
     finally:
         nodes.stop_all()
-    assert "data is kept: 0 entries" in what_is_kept(cluster, nodes)[0]
+    assert "data is kept: 0 entries" in describe_saved_data(cluster, nodes)[0]
 
 
 def test_ctrl_c_of_dev_keeps_every_value(tmp_path: Path) -> None:

@@ -59,7 +59,7 @@ class _Plugin(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            click.echo(line(CheckResult(PluginLevel.UNKNOWN, error.format_message())))
+            click.echo(format_status_line(CheckResult(PluginLevel.UNKNOWN, error.format_message())))
             ctx.exit(PluginLevel.UNKNOWN)
 
 
@@ -121,11 +121,15 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     try:
         result, performance_data = answers.get(timeout=timeout)
     except queue.Empty:
-        click.echo(line(CheckResult(PluginLevel.CRITICAL, f"no response within {timeout:g} s")))
+        click.echo(
+            format_status_line(
+                CheckResult(PluginLevel.CRITICAL, f"no response within {timeout:g} s")
+            )
+        )
         sys.stdout.flush()
         os._exit(PluginLevel.CRITICAL)  # a hung thread would block a normal exit
 
-    click.echo(line(result, performance_data))
+    click.echo(format_status_line(result, performance_data))
     ctx.exit(result.level)
 
 
@@ -133,7 +137,7 @@ def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult,
     """Return the check's result and its performance data. An error becomes a result, too."""
     try:
         view = fetch_view(invocation)
-        return judged(view, limits), performance(view, limits)
+        return assess_cluster(view, limits), format_performance_data(view, limits)
     except (Stop, Unauthorized) as error:
         return CheckResult(PluginLevel.UNKNOWN, str(error) + advice_on(error)), ""
     except TierclusterError as error:
@@ -142,14 +146,14 @@ def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult,
         return CheckResult(PluginLevel.UNKNOWN, f"{type(error).__name__}: {error}"), ""
 
 
-def line(result: CheckResult, performance_data: str = "") -> str:
+def format_status_line(result: CheckResult, performance_data: str = "") -> str:
     """Format the line that Nagios reads: the status text, and then the performance data."""
     text = one_line(result.text.replace("|", "/"))  # "|" would start the performance data.
     status = f"TIERCLUSTER {result.level.name} - {text}"
     return f"{status} | {performance_data}" if performance_data else status
 
 
-def judged(view: View, limits: Limits) -> CheckResult:
+def assess_cluster(view: View, limits: Limits) -> CheckResult:
     """Summarize the cluster's problems as their worst level, and a list of them by severity."""
     tier_outage_level = limits.level(_count_tiers_out(view))
     results = [
@@ -196,15 +200,16 @@ def _count_tiers(view: View) -> int:
     return sum(len(member.tiers) for member in view.map.present)
 
 
-def performance(view: View, limits: Limits) -> str:
+def format_performance_data(view: View, limits: Limits) -> str:
     """Format the cluster's metrics for Nagios: ``name=value[unit];warning;critical;min;max``."""
     tiers = [tier for status in view.statuses.values() for tier in status.tiers]
     slots_to_backfill = sum(view.backfill(node).slots for node in view.statuses)
     values_at_risk = sum(view.values_at_risk(node) for node in view.statuses)
+    tier_count = _count_tiers(view)
     misses = sum(status.count("misses") for status in view.statuses.values())
 
     return (
-        f"tiers_out={_count_tiers_out(view)};{limits.warning};{limits.critical};0;{_count_tiers(view)} "
+        f"tiers_out={_count_tiers_out(view)};{limits.warning};{limits.critical};0;{tier_count} "
         f"slots_to_backfill={slots_to_backfill} "
         f"values_at_risk={values_at_risk} "
         f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "

@@ -24,7 +24,7 @@ from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.operations.selectors import EVERYTHING
 from tiercluster.values.labels import DEFAULT
 
-from .functions import listing_of, named
+from .functions import create_listing, select_by_name
 
 CALL_S = 10.0
 
@@ -125,8 +125,8 @@ def _find_function(client: Client, name: str, *, everywhere: bool) -> ListedFunc
     """Return the cached function with this name, or raise Stop unless there is exactly one."""
     run = runner_of(client)
     with progress_bar() as bar:
-        listing = listing_of(client, bar, everywhere=everywhere)
-        matches = named(name, run(listing.functions()))
+        listing = create_listing(client, bar, everywhere=everywhere)
+        matches = select_by_name(name, run(listing.functions()))
 
     if len(matches) > 1:
         choices = ", ".join(_describe_function(function) for function in matches)

@@ -155,7 +155,7 @@ def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
     failed_checks = {problem.check for problem in problems}
     if "data" not in failed_checks:
         yield _diagnose_directory(settings.data, "data")
-    for node in preflight.nodes_of(settings) or [settings]:
+    for node in preflight.shard_settings(settings) or [settings]:
         if node.cold_dirs:
             yield _diagnose_directory(node.cold_directory, "cold_dir")
     # With faulty secrets, the check could send the password to etcd unencrypted.

@@ -134,7 +134,7 @@ class Sums:
     misses: int
 
 
-def sums_of(view: View, machine: Machine) -> Sums:
+def sum_statistics(view: View, machine: Machine) -> Sums:
     """Add up the statistics of a machine's members that are UP and have answered."""
     members = [
         member
@@ -171,7 +171,7 @@ def _state_of_machine(machine: Machine, *, has_answered: bool) -> str:
     return str(TierState.UP) if has_answered else SILENT
 
 
-def is_exception(state: str, sums: Sums) -> bool:
+def is_listed_separately(state: str, sums: Sums) -> bool:
     """Return whether `status` lists a tier separately: its machine is UP, but the tier is not."""
     return state != TierState.UP and sums.state == TierState.UP
 

@@ -123,7 +123,7 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
             _print_all(history, as_json)
             return
 
-        stream = following(admin, history, since)
+        stream = follow_events(admin, history, since)
         try:
             if as_json or not console().is_terminal:
                 _print_lines(stream, as_json)
@@ -133,7 +133,7 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
             return
 
 
-def following(admin: Admin, history: list[Event], since: int) -> Iterator[Event]:
+def follow_events(admin: Admin, history: list[Event], since: int) -> Iterator[Event]:
     """Yield the tier map events in ``history``, and then each new event as it happens, forever.
 
     While no member of the cluster answers, this says so on stderr and keeps trying.

@@ -95,7 +95,7 @@ def functions(
             _print_results(client, name, everywhere=namespace is None, as_json=as_json)
 
 
-def named(name: str, listed: list[ListedFunction]) -> list[ListedFunction]:
+def select_by_name(name: str, listed: list[ListedFunction]) -> list[ListedFunction]:
     """Return the functions that match a name, or raise Stop with the known names if none does."""
     matches = [function for function in listed if matches_name(function.name, name)]
     if not matches:
@@ -104,7 +104,7 @@ def named(name: str, listed: list[ListedFunction]) -> list[ListedFunction]:
     return matches
 
 
-def listing_of(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
+def create_listing(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
     return Listing(api_of(client), everywhere=everywhere, on_keys=bar.counter("listing"))
 
 
@@ -120,10 +120,10 @@ def _prune(
     """Delete results of old function versions, unused for ``unused_s``, and print the counts."""
     run = runner_of(client)
     with progress_bar() as bar:
-        listing = listing_of(client, bar, everywhere=everywhere)
+        listing = create_listing(client, bar, everywhere=everywhere)
         selected = run(listing.functions())
         if name is not None:
-            selected = named(name, selected)
+            selected = select_by_name(name, selected)
 
         on_keys = bar.counter("pruning")
         counts = []
@@ -144,7 +144,7 @@ def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None
     """Print the statistics of the cached functions, in all namespaces if ``everywhere`` is set."""
     run = runner_of(client)
     with progress_bar() as bar:
-        listing = listing_of(client, bar, everywhere=everywhere)
+        listing = create_listing(client, bar, everywhere=everywhere)
         all_stats = run(listing.stats())
 
     if as_json:
@@ -164,8 +164,8 @@ def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool
     run = runner_of(client)
     results: list[tuple[ListedFunction, CachedResult]] = []
     with progress_bar() as bar:
-        listing = listing_of(client, bar, everywhere=everywhere)
-        matches = named(name, run(listing.functions()))
+        listing = create_listing(client, bar, everywhere=everywhere)
+        matches = select_by_name(name, run(listing.functions()))
         on_keys = bar.counter("reading")
         for function in matches:
             for result in run(function.catalog.list_results(on_keys=on_keys)):

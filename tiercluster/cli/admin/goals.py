@@ -183,7 +183,7 @@ def _judge_tiers(goal: Goal, view: View, members: list[Member]) -> Progress:
     return Progress(worst_step, probes=tiers_to_probe)
 
 
-def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
+def reasons_nodes_are_needed(view: View, nodes: Collection[str]) -> list[str]:
     """Return the reasons why the rest of the cluster still needs the entries on these nodes."""
     kinds = UNSTABLE | {FindingKind.NO_ROOM}
     return [
@@ -266,7 +266,7 @@ def _reasons_for_delay(goal: Goal, view: View, member: Member) -> list[str]:
         causes += _describe_pending_parts(view, member.id)
     return [
         *causes,
-        *lacks_of_others(view, goal.nodes),
+        *reasons_nodes_are_needed(view, goal.nodes),
         *_describe_earlier_drains(goal, view, member),
     ]
 

@@ -25,7 +25,7 @@ from tiercluster.tiermap import (
 
 from . import proposals, voter
 from .documents import node_list_document
-from .goals import Intent, lacks_of_others
+from .goals import Intent, reasons_nodes_are_needed
 
 
 @click.group()
@@ -209,7 +209,7 @@ def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
     if not ends_replication:
         return
 
-    problems = "; ".join(lacks_of_others(view, nodes))
+    problems = "; ".join(reasons_nodes_are_needed(view, nodes))
     if problems:
         text = f"values may be lost, because a two-node cluster keeps no replicas: {problems}"
         raise Stop(Code.REFUSED, f"{text}; try again later, or override with --force")

@@ -205,7 +205,7 @@ def achieve(
         is_new=decided.code == OutcomeCode.DONE,
     )
 
-    view = wait_until_none(
+    view = poll_until_ready(
         lambda view: _check_goal(admin, goal, view),
         admin,
         timeout_s,
@@ -227,13 +227,13 @@ def _check_goal(admin: Admin, goal: Goal, view: View) -> list[str]:
 
     reasons = list(progress.reasons)
     for ref in progress.probes:
-        failure = failure_of(admin.probe(ref.node, str(ref.tier)))
+        failure = probe_failure(admin.probe(ref.node, str(ref.tier)))
         if failure:
             reasons.append(f"{ref} failed its probe: {failure}")
     return reasons
 
 
-def failure_of(probed: Mapping[str, Any]) -> str:
+def probe_failure(probed: Mapping[str, Any]) -> str:
     """Return why a tier's probe failed, according to the node's report; empty if it passed."""
     if probed.get("ok"):
         return ""
@@ -287,10 +287,10 @@ def drain(
     ``wait_s`` is the timeout of --wait, or None without that flag.
     """
     intent = Intent.DRAIN if wait_s is None else Intent.DRAIN_AND_WAIT
-    _carry_out(invocation, target, partial(drain_of, force=force), intent, wait_s, as_json)
+    _carry_out(invocation, target, partial(build_drain, force=force), intent, wait_s, as_json)
 
 
-def drain_of(target: Target, *, force: bool = False) -> Drain:
+def build_drain(target: Target, *, force: bool = False) -> Drain:
     """Build the command that takes the target's tiers out of service."""
     return Drain(
         node=target.node, tiers=target.tiers, force=force, along=target.along, **envelope()
@@ -305,10 +305,10 @@ def restore(
     ``wait_s`` is the timeout of --wait, or None without that flag.
     """
     intent = Intent.RESTORE if wait_s is None else Intent.RESTORE_AND_WAIT
-    _carry_out(invocation, target, restore_of, intent, wait_s, as_json)
+    _carry_out(invocation, target, build_restore, intent, wait_s, as_json)
 
 
-def restore_of(target: Target) -> Restore:
+def build_restore(target: Target) -> Restore:
     """Build the command that returns the target's tiers to service."""
     return Restore(node=target.node, tiers=target.tiers, along=target.along, **envelope())
 
@@ -372,7 +372,7 @@ def _warn_of_undrained_members(tier_map: TierMap, target: Target) -> None:
             click.echo(f"warning: {text}", err=True)
 
 
-def wait_until_none(
+def poll_until_ready(
     missing: Callable[[View], Sequence[str]],
     admin: Admin,
     timeout_s: float,

@@ -27,8 +27,15 @@ from tiercluster.node.monitoring.health.machines import FEW_MEMBERS, Machine, is
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import TIERS, Member, NodeState, listed
 
-from .documents import Sums, cluster_document, hit_ratio, is_exception, sums_of, tier_document
-from .proposals import find_members, wait_until_none
+from .documents import (
+    Sums,
+    cluster_document,
+    hit_ratio,
+    is_listed_separately,
+    sum_statistics,
+    tier_document,
+)
+from .proposals import find_members, poll_until_ready
 
 # These findings need no note, because the headline or the table already shows them.
 SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
@@ -102,7 +109,7 @@ def status(
     invocation = invocation_of(ctx)
     if wait or redundant:
         with open_admin(invocation) as admin:
-            view = wait_until_none(partial(_reasons_to_wait, redundant=redundant), admin, timeout)
+            view = poll_until_ready(partial(_reasons_to_wait, redundant=redundant), admin, timeout)
         for note in _findings_with_advice(view, OF_LAYOUT):
             print_note(f"note: {note}")
     else:
@@ -227,12 +234,12 @@ def tables(view: View) -> Tables:
     all_tier_rows = []
     problem_rows = []
     for machine in all_machines:
-        sums = sums_of(view, machine)
+        sums = sum_statistics(view, machine)
         machine_rows.append(_machine_row(machine, sums))
         for row in tier_rows(view, machine.members):
             all_tier_rows.append(row)
             _, state, *_ = row
-            if is_exception(str(state), sums):
+            if is_listed_separately(str(state), sums):
                 problem_rows.append(row)
 
     if len(view.map.present) <= FEW_MEMBERS:

@@ -143,7 +143,7 @@ def _print_drain_preview(ctx: click.Context, target: Target, force: bool, as_jso
     with open_admin(invocation_of(ctx)) as admin:
         view = read_view(admin)
     member = proposals.find_target(view.map, target)
-    prediction = preview(view, member, proposals.drain_of(target, force=force))
+    prediction = preview(view, member, proposals.build_drain(target, force=force))
 
     if as_json:
         print_json(prediction.document())
@@ -216,7 +216,7 @@ def _probe_document(report: dict[str, Any], ref: TierRef) -> dict[str, Any]:
 def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
     took_ms = probed.get("took_ms")
     took = f"{took_ms:.2f}" if isinstance(took_ms, int | float) else "-"
-    return probed["ref"], "ok" if probed["ok"] else "fail", took, proposals.failure_of(probed)
+    return probed["ref"], "ok" if probed["ok"] else "fail", took, proposals.probe_failure(probed)
 
 
 @tier.command()

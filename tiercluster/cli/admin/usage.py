@@ -73,7 +73,7 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
       tiercluster namespaces
       tiercluster namespaces --json | jq -r '.namespaces[0].namespace'
     """
-    summary = summary_of(ctx, UsageQuery(recount=True), limit, timeout)
+    summary = fetch_usage_summary(ctx, UsageQuery(recount=True), limit, timeout)
     if as_json:
         print_json(namespaces_document(summary))
     else:
@@ -145,7 +145,7 @@ def keys(
             "pass either --hot or --big; to list all keys, use `tiercluster scan`"
         )
 
-    summary = summary_of(ctx, TopKeysQuery(recount=big), limit, timeout)
+    summary = fetch_usage_summary(ctx, TopKeysQuery(recount=big), limit, timeout)
     _print_top_keys(summary, by_reads=hot, as_json=as_json)
 
 
@@ -180,7 +180,7 @@ def _strip_namespace(encoded_key: bytes) -> bytes:
     return encoded_key[1 + namespace_length :]
 
 
-def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
+def fetch_usage_summary(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
     """Combine the usage statistics of all nodes, and warn on stderr if they are incomplete."""
     deadline = monotonic() + timeout_s
     with open_admin(invocation_of(ctx)) as admin:

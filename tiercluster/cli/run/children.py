@@ -139,5 +139,5 @@ class Lifeline:
         shutil.rmtree(self.path.parent, ignore_errors=True)
 
 
-def how_it_ended(code: int) -> str:
+def describe_exit(code: int) -> str:
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

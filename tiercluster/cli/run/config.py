@@ -654,7 +654,7 @@ def _host_of(address: str) -> str:
     return host
 
 
-def exposed(settings: NodeSettings) -> list[str]:
+def exposed_addresses(settings: NodeSettings) -> list[str]:
     """Return the node's addresses that other machines can reach without authentication."""
     if settings.insecure or settings.credentials is not None:
         return []
@@ -667,7 +667,7 @@ def exposed(settings: NodeSettings) -> list[str]:
     ]
 
 
-def open_to_etcd(settings: NodeSettings) -> list[str]:
+def unencrypted_etcd_endpoints(settings: NodeSettings) -> list[str]:
     """Return the etcd endpoints that the node would reach over a network without TLS."""
     if not settings.map or settings.insecure:
         return []
@@ -735,7 +735,7 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
         cells = [(row.name, _format_cell(row.value), row.origin) for row in rows]
         print_table(("setting", "value", "origin"), cells)
 
-    for address in exposed(effective.settings):
+    for address in exposed_addresses(effective.settings):
         print_note(f"note: {address} is open to the network: start will require credentials")
 
 

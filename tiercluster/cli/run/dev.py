@@ -39,7 +39,7 @@ from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
 
 from . import disk_size
-from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
+from .children import Children, Ended, Lifeline, Ready, StopRequested, describe_exit
 from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
@@ -138,7 +138,7 @@ class Nodes(Children):
                     waiting.pop(node, None)
                 case Ended(node, code):
                     log = next(plan.log for plan in cluster if plan.id == node)
-                    raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {_last_line(log)}")
+                    raise Stop(Code.FAILED, f"{node} {describe_exit(code)}: {_last_line(log)}")
                 case StopRequested():
                     return False
                 case None:
@@ -534,12 +534,12 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
         for number, handler in previous_handlers.items():
             signal.signal(number, handler)
     if is_kept:
-        for line in what_is_kept(cluster, nodes):
+        for line in describe_saved_data(cluster, nodes):
             print_note(line)
     return Code.DONE
 
 
-def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
+def describe_saved_data(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     """Describe what the stopped nodes have saved, judging by their exit codes and logs."""
     saved = _summarize_saves(cluster, nodes)
     directory = cluster[0].data.parent
@@ -581,7 +581,7 @@ def _summarize_saves(cluster: Sequence[NodePlan], nodes: Nodes) -> _SaveSummary:
         if exit_code == -END_OF_INPUT:  # The node was stopped before it had opened its disk.
             reports = {plan.id: NOT_OPENED}
         if not reports:
-            summary.problems.append(f"{plan.id} {how_it_ended(exit_code)} and saved nothing")
+            summary.problems.append(f"{plan.id} {describe_exit(exit_code)} and saved nothing")
 
         for member, report in reports.items():
             summary.entries += report.get("entries", 0)
@@ -708,6 +708,6 @@ def _was_stopped_with_cluster(plan: NodePlan, nodes: Nodes) -> bool:
 
 def _report_exit(nodes: Nodes, plan: NodePlan, code: int, *, is_last: bool) -> None:
     others = "" if is_last else "; the others keep running"
-    print_note(f"{plan.id} {how_it_ended(code)}{others}. Its log: {plan.log}")
+    print_note(f"{plan.id} {describe_exit(code)}{others}. Its log: {plan.log}")
     if not is_last:
         print_note(f"to restart it: {nodes.restart_command(plan)}")

@@ -92,7 +92,7 @@ class Layout:
                 )
 
 
-def count_of(settings: NodeSettings) -> int:
+def shard_count_of(settings: NodeSettings) -> int:
     """Return the number of shard processes that the settings ask for.
 
     ``auto`` means one shard per core, rounded down so that each disk has equally many shards, and
@@ -109,7 +109,7 @@ def count_of(settings: NodeSettings) -> int:
 def problems(settings: NodeSettings) -> Iterator[str]:
     """Yield the reasons why a machine's settings cannot be divided among its shards."""
     disks = settings.cold_dirs
-    count = count_of(settings)
+    count = shard_count_of(settings)
     disks_overlap = any(
         first.is_relative_to(second) or second.is_relative_to(first)
         for first, second in combinations(disks, 2)
@@ -134,7 +134,7 @@ def lay_out(settings: NodeSettings, before: Record) -> Layout:
     Raises:
         ValueError: A shard cannot get a valid ID, directory, port or size.
     """
-    count = count_of(settings)
+    count = shard_count_of(settings)
     configured_disks = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
     disk_by_shard = _assign_disks(configured_disks, count, before)
     _check_data_directory(settings, disk_by_shard)

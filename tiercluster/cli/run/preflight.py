@@ -13,7 +13,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
 
-from .config import exposed, open_to_etcd
+from .config import exposed_addresses, unencrypted_etcd_endpoints
 from .foreign_disks import foreign_disks
 from .machine import read_layout
 
@@ -76,21 +76,21 @@ def code_of(error: StartError) -> Code:
 
 def _find_insecure_connections(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem if the node's ports lack authentication, or its etcd link lacks TLS."""
-    open_to_all = " and ".join(exposed(settings))
+    open_to_all = " and ".join(exposed_addresses(settings))
     if open_to_all:
         text = f"{open_to_all} would be open to the network, and there are no credentials"
         advice = "create them with `tiercluster keygen --out DIR` and add `--credentials DIR`"
         yield Problem("credentials", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
     with suppress(ValueError):  # `start_errors` reports unusable secrets
-        endpoints = ", ".join(open_to_etcd(settings))
+        endpoints = ", ".join(unencrypted_etcd_endpoints(settings))
         if endpoints:
             text = f"the connection to etcd at {endpoints} is not encrypted"
             advice = "add `--map-secrets DIR`, with the file ca.crt"
             yield Problem("etcd secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
 
-def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
+def shard_settings(settings: NodeSettings) -> list[NodeSettings]:
     """Return the settings of each shard; none if the node runs as a single plain process."""
     with suppress(Stop):  # `problems` reports it
         layout = read_layout(settings)
@@ -102,7 +102,7 @@ def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
 def ports(settings: NodeSettings) -> list[Port]:
     """Return the ports that must be free: first those of the shards, then the machine's own."""
     port_by_address: dict[str, Port] = {}
-    for node in (*nodes_of(settings), settings):
+    for node in (*shard_settings(settings), settings):
         shard_id = node.id if node.shard_of else ""
         address_by_setting = {
             "listen": node.listen,

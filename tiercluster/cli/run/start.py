@@ -24,7 +24,7 @@ from tiercluster.platforms.cgroups import read_memory_limit
 
 from . import disk_size, preflight
 from .config import Effective, load_or_stop, with_disk_size
-from .layout import count_of
+from .layout import shard_count_of
 from .machine import open_machine, supervise
 
 # Parameters whose name differs from that of their setting.
@@ -206,7 +206,7 @@ def _plan_memory_budget(settings: NodeSettings) -> MemoryBudget:
         limit.limit_bytes if limit else None,
         hot_bytes=settings.hot.capacity_bytes,
         warm_bytes=settings.warm.capacity_bytes,
-        shards=count_of(settings),
+        shards=shard_count_of(settings),
     )
 
 

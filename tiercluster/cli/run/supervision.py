@@ -30,7 +30,7 @@ from tiercluster.node.workers.machine_http import MachineView
 from tiercluster.node.workers.member import ALIVE, VOTER, WEIGHT, Exit
 from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, NodeState, TierMap
 
-from .children import Ended, Ready, Said, StopRequested, how_it_ended
+from .children import Ended, Ready, Said, StopRequested, describe_exit
 from .layout import Layout, Record, local_address
 
 FIRST_BACKOFF_S = 0.5  # before a restart; the pause doubles with each further restart
@@ -377,7 +377,7 @@ class Supervision:
     def _handle_exit(self, process: _Process, code: int, now: float) -> list[Action]:
         """React to the exit of a shard's process: restart it, clean up after it, or shut down."""
         was_asked_to_stop = process.state is _State.STOPPING
-        reason = process.error or f"{process.node} {how_it_ended(code)}"
+        reason = process.error or f"{process.node} {describe_exit(code)}"
         process.state = _State.GONE
         process.http = ""
         process.has_loan = False

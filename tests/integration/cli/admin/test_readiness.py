@@ -409,7 +409,7 @@ def test_a_wait_prints_its_progress_rarely_and_only_if_it_has_changed(
     times = iter([0, 0, 0, 0, proposals.PROGRESS_S + 1, 3 * proposals.PROGRESS_S])
     monkeypatch.setattr(proposals, "monotonic", lambda: next(times))
     reasons = iter([["a"], ["a", "b"], ["a"], ["a", "b"], ["a", "b"], []])
-    proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
+    proposals.poll_until_ready(lambda _: next(reasons), None, 60.0)
     assert capsys.readouterr().err == "waiting: a\nwaiting: a; b\n"
 
 
@@ -421,5 +421,5 @@ def test_a_wait_for_nodes_that_are_starting_sounds_like_an_error_only_when_it_fa
     monkeypatch.setattr(proposals, "read_view", nobody)
     monkeypatch.setattr(proposals, "monotonic", Mock(side_effect=[0, 0, 60]))
     with pytest.raises(Stop, match="no member reachable at a:1"):
-        proposals.wait_until_none(lambda _: [], None, 60.0)
+        proposals.poll_until_ready(lambda _: [], None, 60.0)
     assert capsys.readouterr().err == "waiting: for a node to answer at a:1\n"

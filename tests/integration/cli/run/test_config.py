@@ -14,7 +14,7 @@ from tests.integration.cli.conftest import Run
 from tiercluster.cli.run.config import (
     SETTINGS,
     ConfigError,
-    exposed,
+    exposed_addresses,
     from_env,
     from_toml,
     load,
@@ -208,7 +208,7 @@ def test_the_default_raft_port_follows_from_the_client_port() -> None:
 def test_an_address_off_loopback_needs_keys_or_insecure(
     flags: dict[str, Any], open_addresses: int
 ) -> None:
-    assert len(exposed(load(None, {}, flags).settings)) == open_addresses
+    assert len(exposed_addresses(load(None, {}, flags).settings)) == open_addresses
 
 
 def test_config_check_prints_each_setting_with_its_origin(run: Run, tmp_path: Path) -> None:

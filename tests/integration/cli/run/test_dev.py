@@ -161,7 +161,7 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", code)
     nodes.stop_all(has_no_deadline=True)
-    assert said in dev.what_is_kept([plan], nodes)[0]
+    assert said in dev.describe_saved_data([plan], nodes)[0]
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_dev_counts_what_each_shard_has_saved(
     lines = [*(("n1.1", *one) for one in events), ("n1", "saved", 0)]
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
-    assert said in dev.what_is_kept([plan], nodes)[0]
+    assert said in dev.describe_saved_data([plan], nodes)[0]
 
 
 def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_pa
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
     nodes.stop_all(has_no_deadline=True)
-    assert dev.what_is_kept([plan], nodes) == [f"data is kept in {tmp_path}"]
+    assert dev.describe_saved_data([plan], nodes) == [f"data is kept in {tmp_path}"]
 
 
 def said_after(tmp_path: Path, script: str) -> str:
@@ -203,7 +203,7 @@ def said_after(tmp_path: Path, script: str) -> str:
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", 0)
     nodes.stop_all(has_no_deadline=True)
-    return dev.what_is_kept([plan], nodes)[0]
+    return dev.describe_saved_data([plan], nodes)[0]
 
 
 def test_dev_tells_of_a_loss_however_much_was_logged_after_it(tmp_path: Path) -> None:
@@ -392,7 +392,7 @@ def test_a_node_that_ran_again_is_said_neither_to_have_kept_nor_to_have_lost_its
         assert nodes.running_again == ["n1"]
         nodes.note_restarted()
     nodes.stop_all()
-    assert dev.what_is_kept([plan], nodes) == [
+    assert dev.describe_saved_data([plan], nodes) == [
         "n1 was started again by hand; its own log says what it has saved",
         f"what the nodes have saved is in {tmp_path}",
     ]

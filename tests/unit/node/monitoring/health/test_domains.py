@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.cluster.protocol.placed_maps import changed, map_of, without
-from tiercluster.cli.admin.check import Limits, PluginLevel, judged
+from tiercluster.cli.admin.check import Limits, PluginLevel, assess_cluster
 from tiercluster.cli.admin.doctor import diagnose_cluster
 from tiercluster.cli.admin.status import notes
 from tiercluster.node.monitoring.health.findings import awaited, findings
@@ -44,7 +44,7 @@ def test_a_cluster_on_one_machine_is_told_so_and_fails_no_command() -> None:
         ("warn", "all replicas of 1,024 slots are on host h1"),
         ("warn", "3 of 3 voters are on host h1: without it there is no quorum"),
     ]
-    assert judged(view, Limits(0, 2)).level is PluginLevel.OK
+    assert assess_cluster(view, Limits(0, 2)).level is PluginLevel.OK
     assert awaited(view) == []
     assert notes(view) == []
 
