@@ -1,6 +1,6 @@
-"""One call, from its first request to its last answer, as a pure state machine.
+"""The retry logic of one client call: a state machine that decides what to send, and when.
 
-Each subset of the operation's keys (one owner's) is a `Subcall`, and goes through
+The keys that go to one node in one request form a `Subcall`, which goes through these states:
 
     waiting --send--> asked --OK--> done
        ^                |
@@ -70,15 +70,17 @@ RETRY_SHARE = 0.1  # the share of all calls that may be retried
 RESERVE = 10.0  # retries at the start, so that a client with few calls may retry, too
 RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
 MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
-POLL_S = 0.02
+POLL_S = 0.02  # between requests to a node that is not ready
+_MAX_DOUBLINGS = 5  # of the wait before a retry
 
 _NUMBERS = count(1)  # numbers the calls; unlike an `id`, a number is never reused
-# These statuses mean that the node asked last has not applied the request.
 # After these refusals a call asks again and again, until the node is ready or the map changes.
 TRY_AGAIN = frozenset({Status.RETRY, Status.FENCED, Status.MISDIRECTED})
+# These statuses mean that the node asked last has not applied the request.
 _NOT_APPLIED = TRY_AGAIN | {Status.STALE_MAP, Status.SHED}
 
-Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
+# Returns the number that identifies the current connection to a node, or None if it is not ready.
+EpochLookup = Callable[[str], int | None]
 
 
 class Attempt:
@@ -94,14 +96,14 @@ class Attempt:
 
     __slots__ = (
         "_budget",
-        "_calls",
+        "_call_count",
         "_jitter",
         "_progress_at",
         "_quiet_at",
-        "_silence",
+        "_resend_after_s",
         "_slack_s",
         "_timeout_s",
-        "_unplanned",
+        "_needs_planning",
         "began",
         "deadline",
         "error",
@@ -139,23 +141,27 @@ class Attempt:
         self.operation = operation
         self.began = began
         self.deadline = deadline
-        self._progress_at = self.told_at = began
+        self._progress_at = began
+        self.told_at = began
         self._timeout_s = deadline - began
         self._slack_s = 0.0
         self._quiet_at = 0.0  # until then an answer may be behind a long message
-        self.rids: list[int] = []  # the ids of all requests sent
+
         if subsets is None:
-            subsets = [tuple(range(len(operation.keys)))] if operation.keys else []
+            all_indices = tuple(range(len(operation.keys)))
+            subsets = [all_indices] if all_indices else []
         self.subcalls = list(map(Subcall, subsets))
+        self.rids: list[int] = []  # the ids of all requests sent
         self.error: TierclusterError | None = None
+
         self.retries = 0
         self.rerouted = 0
         self._jitter = jitter
         self._budget = budget or RetryBudget()
-        self._calls = calls
+        self._call_count = calls
         # An open connection loses nothing, so there is no hurry to ask a slow node twice.
-        self._silence = min(max((deadline - began) / 3, SILENCE_S), MAX_SILENCE_S)
-        self._unplanned = bool(self.subcalls)
+        self._resend_after_s = min(max((deadline - began) / 3, SILENCE_S), MAX_SILENCE_S)
+        self._needs_planning = bool(self.subcalls)
 
     @property
     def is_done(self) -> bool:
@@ -170,6 +176,7 @@ class Attempt:
         return self.operation.patience is Patience.COSTLY
 
     def fail(self, error: TierclusterError) -> None:
+        """Fail the call with this error, unless it has failed already."""
         if self.error is None:
             self.error = error
 
@@ -190,9 +197,10 @@ class Attempt:
     def _note_waiting(self, subcall: Subcall, now: float) -> None:
         """Restart the timeout, because the node says that it is working on the request.
 
-        A hurried call keeps its deadline, and only refrains from repeating the request.
+        A hurried call keeps its deadline, and only delays resending the request. A call that nodes
+        have been refusing for MAX_REFUSED_S gets no more time either.
         """
-        subcall.postpone(now + self._silence)
+        subcall.postpone(now + self._resend_after_s)
         if self.operation.patience is Patience.HURRIED:
             subcall.note_deferred()
         elif not subcall.polls or now < self.began + MAX_REFUSED_S:
@@ -200,10 +208,15 @@ class Attempt:
             self._note_progress(now, now)
 
     def _note_progress(self, progress_at: float, now: float) -> None:
+        """Extend the deadline, so that the timeout counts from the latest progress."""
         self._progress_at = max(self._progress_at, progress_at)
-        due = self._progress_at + self._timeout_s + self._slack_s
-        self.deadline = self.operation.until = max(self.deadline, due)
-        self.operation.waived_s = min(self.deadline - self._timeout_s, now) - self.began
+        extended_deadline = self._progress_at + self._timeout_s + self._slack_s
+        self.deadline = max(self.deadline, extended_deadline)
+        self.operation.until = self.deadline
+
+        # Tell the caller how much of the elapsed time does not count against the timeout.
+        timeout_starts_at = min(self.deadline - self._timeout_s, now)
+        self.operation.waived_s = timeout_starts_at - self.began
 
     # --- what was sent before the attempt began ---------------------------------------------------
 
@@ -216,13 +229,13 @@ class Attempt:
         subcall.set_horizon(self.deadline)
         self.subcalls.append(subcall)
         subcall.note_incarnation(member)
-        subcall.note_sent(sent, self.began, now + self._silence)
+        subcall.note_sent(sent, self.began, now + self._resend_after_s)
         self.rids.append(sent.rid)
         return subcall
 
     # --- what to send -----------------------------------------------------------------------------
 
-    def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
+    def step(self, now: float, router: Router | None, epoch_of: EpochLookup) -> list[Subcall]:
         """Advance the call, and return the groups of keys whose requests must be sent now.
 
         A group with ``rid`` 0 needs a new request id. The others repeat their earlier request.
@@ -233,18 +246,25 @@ class Attempt:
             self.fail(self._timeout_error(router))
             return []
         if router is None or isinstance(self.operation, MapOp):
-            return []
+            return []  # The session fetches maps itself.
+
+        # React to changes in the map.
         for subcall in self.subcalls:
-            if subcall.node is not None and self._is_lost(subcall, router):
+            if subcall.node is not None and self._needs_rerouting(subcall, router):
                 self._reroute(subcall, now, router)
         if router.tier_map.ring_version > self.operation.ring_version:
-            self._check_serves(router)
+            self._fail_unless_serving(router)
         if self.error is not None:
             return []
-        if self._unplanned:
+
+        if self._needs_planning:
             self._plan(router)
-        allowed = self.subcalls if len(self.subcalls) <= MAX_ASKED else self._within_window(router)
-        return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
+        candidates = self.subcalls
+        if len(candidates) > MAX_ASKED:
+            candidates = self._subcalls_within_limit(router)
+        return [
+            subcall for subcall in candidates if self._should_send(subcall, now, router, epoch_of)
+        ]
 
     def deadline_for(self, subcall: Subcall, kept_s: float) -> float:
         """Return the deadline to put into the next new request for this group of keys.
@@ -258,7 +278,8 @@ class Attempt:
 
     def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
         """Record that the subcall's request was sent, and schedule its repetition."""
-        subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
+        wait_s = self._resend_after_s * 2 ** min(subcall.tries, _MAX_DOUBLINGS)
+        subcall.note_sent(sent, now, now + wait_s)
         self.rids.append(sent.rid)
         if subcall.tries > 1:
             self.retries += 1
@@ -275,127 +296,173 @@ class Attempt:
         A subcall that is overdue and still unsent is waiting for its connection, perhaps for the
         whole timeout. It is checked every POLL_S.
         """
-        times = [self._repeat_at(s) if s.node is not None else s.not_before for s in self.subcalls]
-        return min([self.deadline, *[t if t > now else now + POLL_S for t in times if t > 0]])
+        earliest = self.deadline
+        for subcall in self.subcalls:
+            send_at = subcall.not_before if subcall.node is None else self._resend_time(subcall)
+            if send_at <= 0:  # Nothing is scheduled.
+                continue
+            if send_at <= now:
+                send_at = now + POLL_S
+            earliest = min(earliest, send_at)
+        return earliest
 
-    def _repeat_at(self, subcall: Subcall) -> float:
+    def _resend_time(self, subcall: Subcall) -> float:
+        """Return when to resend an unanswered request, allowing for a slow or busy link."""
         return max(subcall.repeat_at + self._slack_s, self._quiet_at)
 
-    def _is_lost(self, subcall: Subcall, router: Router) -> bool:
+    def _needs_rerouting(self, subcall: Subcall, router: Router) -> bool:
         """Return whether the subcall's node is gone or, for a read, no longer owns the key."""
         if subcall.is_gone(router.tier_map.member(subcall.node or "")):
             return True
         if self.operation.is_write or self.operation.node is not None:
-            return False  # may have been applied: wait until the node answers or dies
+            return False  # The request may have been applied, so wait for an answer or a failure.
         return router.owner_of(self.operation.keys[subcall.subset[0]]) != subcall.node
 
-    def _check_serves(self, router: Router) -> None:
+    def _fail_unless_serving(self, router: Router) -> None:
         """Fail the call if the node that it addresses has handed its slots to other nodes."""
         member = router.tier_map.member(self.operation.node or "")
         if member is None or not member.serves:
             self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
 
     def _reroute(self, subcall: Subcall, now: float, router: Router) -> None:
+        """Give up the request to a node that no longer serves its keys, and plan a new request."""
         self.rerouted += 1
         if self.operation.node is not None:
             self.fail(Unavailable(f"{self.operation.node} went down"))
         subcall.doubt_node()
         if subcall.may_be_copied(self.operation, router):
-            self._name_prior(subcall)
+            self._refer_to_current_request(subcall)
         self._replan(subcall, "its node went down", now)
 
-    def _name_prior(self, subcall: Subcall) -> None:
+    def _refer_to_current_request(self, subcall: Subcall) -> None:
+        """Have the next request name the current one, so that the write is not applied twice."""
         if not subcall.name_prior(self.operation):
             self._fail_as_unknown("two nodes went down during the request")
 
-    def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
+    def _replan(self, subcall: Subcall, reason: str, not_before: float) -> None:
         """Abandon the request for this group of keys, and route them anew from ``not_before``."""
-        subcall.reset(why, not_before)
-        self._unplanned = True
+        subcall.reset(reason, not_before)
+        self._needs_planning = True
 
     def _plan(self, router: Router) -> None:
         """Split the unsent keys by their owning node, into groups that each fit one message."""
-        self._unplanned = False
+        self._needs_planning = False
         operation = self.operation
-        if operation.node is not None:
+        if operation.node is not None:  # The operation is addressed to one particular node.
             return
-        waiting = [subcall for subcall in self.subcalls if subcall.node is None]
-        self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
-        for subcall in waiting:
-            for indices in router.by_owner(operation.keys, subcall.subset).values():
-                self.subcalls += map(subcall.narrowed, split(operation, tuple(indices)))
 
-    def _within_window(self, router: Router) -> list[Subcall]:
+        unsent = [subcall for subcall in self.subcalls if subcall.node is None]
+        self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
+        for subcall in unsent:
+            indices_by_owner = router.by_owner(operation.keys, subcall.subset)
+            for indices in indices_by_owner.values():
+                for subset in split(operation, tuple(indices)):
+                    self.subcalls.append(subcall.split_off(subset))
+
+    def _subcalls_within_limit(self, router: Router) -> list[Subcall]:
         """Return the groups of keys that may be in flight, at most MAX_ASKED for each node.
 
-        Those already sent come first, and unsent groups fill the remaining places.
+        Groups that were already sent come first, and unsent groups are added up to the limit.
         """
         allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
-        asked = Counter[str | None](subcall.node for subcall in allowed)
+        count_by_node = Counter[str | None](subcall.node for subcall in allowed)
+
         for subcall in self.subcalls:
-            if subcall.node is None and asked[node := self.target(subcall, router)] < MAX_ASKED:
-                asked[node] += 1
+            if subcall.node is not None:
+                continue
+            node = self.target(subcall, router)
+            if count_by_node[node] < MAX_ASKED:
+                count_by_node[node] += 1
                 allowed.append(subcall)
         return allowed
 
-    def _is_due(self, subcall: Subcall, now: float, router: Router, reach: Reach) -> bool:
-        if subcall.node is None and now < subcall.not_before:
+    def _should_send(
+        self, subcall: Subcall, now: float, router: Router, epoch_of: EpochLookup
+    ) -> bool:
+        """Return whether to send or resend the request for this group of keys now.
+
+        If the request has to wait, this may also schedule the next try.
+        """
+        is_in_flight = subcall.node is not None
+        if not is_in_flight and now < subcall.not_before:
             return False
+
         node = self.target(subcall, router)
         if node is None:
-            what = "no such member" if self.operation.node else "no member is serving"
-            if router.tier_map.is_stopped and not self.operation.node:
-                what = f"{router.tier_map.why_stopped}: {what}"
-            self._replan(subcall, f"{what} in the latest map", now + MAX_BACKOFF_S)
+            self._replan(subcall, self._explain_missing_node(router), now + MAX_BACKOFF_S)
             return False
-        link_epoch = reach(node)
-        if link_epoch is None:
+
+        link_epoch = epoch_of(node)
+        if link_epoch is None:  # The node is not connected.
             return False
-        if subcall.node is not None:
-            return self._may_repeat(subcall, link_epoch, now)
+        if is_in_flight:
+            return self._may_resend(subcall, link_epoch, now)
+
+        # While a node is not ready, only one of the session's calls polls it at a time.
         if subcall.polls and not self._budget.may_poll(node, now):
             subcall.postpone(self._budget.poll_at(node))
             return False
-        return self._may_send_anew(subcall, node, router.tier_map.member(node), now)
+        return self._may_send_new_request(subcall, node, router.tier_map.member(node), now)
 
-    def _may_repeat(self, subcall: Subcall, link_epoch: int, now: float) -> bool:
+    def _explain_missing_node(self, router: Router) -> str:
+        """Say why the map has no node to send a request to, for an error message."""
+        if self.operation.node:
+            problem = "no such member"
+        elif router.tier_map.is_stopped:
+            problem = f"{router.tier_map.why_stopped}: no member is serving"
+        else:
+            problem = "no member is serving"
+        return f"{problem} in the latest map"
+
+    def _may_resend(self, subcall: Subcall, link_epoch: int, now: float) -> bool:
         """Return whether to resend an unanswered request now, and charge the retry budget if so.
 
         The first retry on a new connection is free, because the original request was lost.
         """
-        if link_epoch != subcall.link_epoch and not subcall.repeats:
+        is_same_connection = link_epoch == subcall.link_epoch
+        if is_same_connection:
+            if self.operation.is_write and self._is_costly:
+                # If the node refused the resent write as late, we could not tell whether it had
+                # applied the original.
+                return False
+            if subcall.is_reserved:  # The node has reserved memory for only one copy of the body.
+                return False
+            resend_at = self._resend_time(subcall)
+        else:
+            if not subcall.repeats:
+                return True
+            resend_at = subcall.not_before
+
+        if now < resend_at:
+            return False
+        if self._budget.spend(self._call_count, now):
             return True
-        # If a repeated write is refused as late, nothing tells whether the first was applied.
-        if link_epoch == subcall.link_epoch and self.operation.is_write and self._is_costly:
-            return False
-        # The node has reserved memory for only one copy.
-        if link_epoch == subcall.link_epoch and subcall.is_reserved:
-            return False
-        if now < (
-            self._repeat_at(subcall) if link_epoch == subcall.link_epoch else subcall.not_before
-        ):
-            return False
-        if self._budget.spend(self._calls, now):
-            return True
-        subcall.postpone(now + self._silence)
+
+        subcall.postpone(now + self._resend_after_s)
         return False
 
-    def _may_send_anew(
+    def _may_send_new_request(
         self, subcall: Subcall, node: str, member: Member | None, now: float
     ) -> bool:
-        is_forgotten = now >= subcall.horizon or (
-            not self.operation.is_repeatable and now - self.began > PRIOR_S
-        )
+        """Return whether a request with a new id is safe to send.
+
+        If it could apply a write a second time, fail the call instead.
+        """
+        # The nodes remember the id of an earlier request only for a limited time.
+        is_too_old = not self.operation.is_repeatable and now - self.began > PRIOR_S
+        is_forgotten = now >= subcall.horizon or is_too_old
         if subcall.prior and is_forgotten:
             self._fail_as_unknown("its node went down too long ago to check with a replica")
             return False
-        # A restart forgets the ids of requests, but not their effects:
+
+        # A node that restarts forgets the ids of requests, but keeps their effects:
         # 1. The node applies our INCR, and its reply is lost.
         # 2. It stops cleanly, with the counter on its disk, and joins again.
         # 3. It owns the key again, and would count a new request a second time.
         if not self.operation.is_repeatable and subcall.is_in_doubt(node, member):
             self._fail_as_unknown(f"{node} restarted with its data")
             return False
+
         subcall.note_incarnation(member)
         return True
 
@@ -408,6 +475,7 @@ class Attempt:
         """
         if subcall not in self.subcalls:
             return
+
         status = reply.status
         if status is Status.WAITING:
             self._note_waiting(subcall, now)
@@ -415,45 +483,58 @@ class Attempt:
         if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
             self._note_room(subcall, now, is_reserved=status is Status.PROCEED)
             return
-        node = subcall.node
-        text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
-        # A late repetition proves a refusal only while the node would still remember the write.
-        # After that, an earlier copy of the request may have been applied and forgotten.
-        is_remembered = reply.clock_ms <= subcall.stamp + subcall.kept_ms
-        is_refused = status in _NOT_APPLIED or (
-            status is Status.DEADLINE and is_remembered and bool(subcall.kept_ms)
-        )
+
         lacks_body = isinstance(reply.fields, Refusal) and reply.fields.lacks_body
         subcall.note_status(status, lacks_body=lacks_body)
-        if subcall.repeats and status is not Status.OK:
-            # The refusal of a repeated request does not prove that it was never applied:
-            # 1. The owner applies our INCR, replicates it, and dies before it replies.
-            # 2. A new process listens at its address. We repeat the request there.
-            # 3. That process serves no keys yet, and refuses.
-            # 4. We send a new request to the next owner, which has the copy from step 1.
-            # It would count again, unless the new request names the first as its prior.
-            subcall.doubt_node()
-            is_copied = subcall.may_be_copied(self.operation, router_of(self.operation))
-            if subcall.hopped and is_refused and is_copied:
-                self._name_prior(subcall)
+        if status is Status.OK:
+            self._complete(subcall, reply)
+            return
+
+        if subcall.repeats:
+            self._guard_against_second_apply(subcall, reply)
+        self._handle_refusal(subcall, reply, now)
+
+    def _guard_against_second_apply(self, subcall: Subcall, reply: Reply) -> None:
+        """Record that the original of a resent and refused request may have been applied."""
+        # The refusal of a resent request does not prove that it was never applied:
+        # 1. The owner applies our INCR, replicates it, and dies before it replies.
+        # 2. A new process listens at its address. We resend the request there.
+        # 3. That process serves no keys yet, and refuses.
+        # 4. We send a new request to the next owner, which has the copy from step 1.
+        # That owner would count again, unless the new request names the first as its prior.
+        subcall.doubt_node()
+
+        may_be_copied = subcall.may_be_copied(self.operation, router_of(self.operation))
+        if subcall.has_changed_connection and _proves_not_applied(reply, subcall) and may_be_copied:
+            self._refer_to_current_request(subcall)
+
+    def _handle_refusal(self, subcall: Subcall, reply: Reply, now: float) -> None:
+        """Plan a retry or fail the call, depending on the status with which a node has refused."""
+        node = subcall.node
+        text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
+        status = reply.status
+        assert status is not Status.OK
+        assert status is not Status.WAITING
+
         match status:
-            case Status.OK:
-                self._complete(subcall, reply)
             case Status.STALE_MAP:
-                delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
-                self._replan(subcall, "the map was stale", now + delay)
+                delay_s = 0.0 if subcall.tries < 2 else self._backoff_s(subcall)
+                self._replan(subcall, "the map was stale", now + delay_s)
             case Status.RETRY | Status.FENCED | Status.MISDIRECTED:
-                self._replan(subcall, text or "not ready", now + self._backoff(subcall))
+                self._replan(subcall, text or "not ready", now + self._backoff_s(subcall))
             case Status.SHED:
-                self._shed(subcall, now, text)
+                self._handle_shed(subcall, now, text)
             case Status.DEADLINE:
-                self._late(subcall, now, is_refused)
+                self._handle_late_request(
+                    subcall, now, is_unapplied=_proves_not_applied(reply, subcall)
+                )
             case Status.UNKNOWN_OUTCOME:
-                self._unknown(subcall, now, text, subcall.unknown_at.count(node) >= MAX_UNKNOWN)
-            case Status.MOVED:  # before the key's new owner had confirmed this write
+                is_last_try = subcall.unknown_at.count(node) >= MAX_UNKNOWN
+                self._handle_unknown_outcome(subcall, now, text, is_last_try=is_last_try)
+            case Status.MOVED:  # The key moved before its new owner had confirmed this write.
                 subcall.doubt_node()
-                self._name_prior(subcall)
-                self._replan(subcall, text, now + self._backoff(subcall))
+                self._refer_to_current_request(subcall)
+                self._replan(subcall, text, now + self._backoff_s(subcall))
             case Status.PROCEED:
                 self.fail(ProtocolError(f"{node} has reserved room that was not asked for"))
             case Status.BAD_REQUEST:
@@ -472,105 +553,146 @@ class Attempt:
                 assert_never(status)
 
     def _note_room(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
-        """Plan the write for which a node has reserved room, or else plan to ask again.
+        """Handle a node's answer to our request to reserve memory for a large write.
 
-        Neither is a retry. The node is working through its queue, so the timeout starts anew.
+        Plan the write if the memory is reserved, and otherwise plan to ask again. Neither counts as
+        a retry. The node is working through its queue, so the timeout restarts.
         """
-        why = f"{subcall.node} is busy with other writes, and has no memory for more"
+        reason = f"{subcall.node} is busy with other writes, and has no memory for more"
         self._note_waiting(subcall, now)
         subcall.note_room(is_reserved=is_reserved)
         if is_reserved:
             self._replan(subcall, "", now)
         else:
-            self._replan(subcall, why, now + BACKOFF_S)
+            self._replan(subcall, reason, now + BACKOFF_S)
 
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
-        left: KeyIndices = ()
+        """Store the results of a successful reply, and plan a request for any keys it omits."""
+        omitted_keys: KeyIndices = ()
         try:
-            left = read_reply(self.operation, subcall.subset, reply)
+            omitted_keys = read_reply(self.operation, subcall.subset, reply)
         except ProtocolError as error:
             self.fail(error)
+
         self.subcalls.remove(subcall)
         if subcall.polls and subcall.node is not None:
             self._budget.note_ready(subcall.node)
-        if left:
-            self.subcalls.append(Subcall(left))
-            self._unplanned = True
 
-    def _shed(self, subcall: Subcall, now: float, text: str) -> None:
-        why = f"{subcall.node} is shedding load" + (f": {text}" if text else "")
+        if omitted_keys:
+            self.subcalls.append(Subcall(omitted_keys))
+            self._needs_planning = True
+
+    def _handle_shed(self, subcall: Subcall, now: float, text: str) -> None:
+        """Retry a request that an overloaded node has refused, or fail after MAX_SHED refusals."""
+        reason = f"{subcall.node} is shedding load"
+        if text:
+            reason += f": {text}"
+
         if subcall.shed >= MAX_SHED:
-            self.fail(Overloaded(why))
-        self._retry(subcall, now, why, self._backoff(subcall))
+            self.fail(Overloaded(reason))
+        self._retry(subcall, now, reason, self._backoff_s(subcall))
 
-    def _late(self, subcall: Subcall, now: float, is_refused: bool) -> None:
-        why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
-        if subcall.reason and self.deadline - now < self._timeout_s / 4:
-            why = subcall.reason  # the last of many retries is often late, which explains nothing
-        is_prompt = now < subcall.sent_at + SILENCE_S
-        if subcall.repeats and self.operation.is_write and not is_refused:
-            self._unknown(
-                subcall, now, "the retry reached the node after its deadline", is_last_try=True
-            )
-        elif self._is_costly and self._timeout_s < MAX_STARVED_S and not is_prompt:
-            # The node lives, but with the same timeout the next request would be late again.
+    def _handle_late_request(self, subcall: Subcall, now: float, *, is_unapplied: bool) -> None:
+        """Retry or fail after a node has received a request later than its deadline.
+
+        ``is_unapplied`` says that the node has certainly not applied an earlier copy of it.
+        """
+        reason = (
+            f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
+        )
+        is_nearly_out_of_time = self.deadline - now < self._timeout_s / 4
+        if subcall.reason and is_nearly_out_of_time:
+            # The last of many retries is often late, so the earlier reason explains more.
+            reason = subcall.reason
+
+        was_reply_prompt = now < subcall.sent_at + SILENCE_S
+        if subcall.repeats and self.operation.is_write and not is_unapplied:
+            reason = "the retry reached the node after its deadline"
+            self._handle_unknown_outcome(subcall, now, reason, is_last_try=True)
+        elif self._is_costly and self._timeout_s < MAX_STARVED_S and not was_reply_prompt:
+            # The node is alive, but with the same timeout the next request would be late again.
             self._timeout_s = MAX_STARVED_S
             self._note_progress(now, now)
-            self._replan(subcall, why, now)
+            self._replan(subcall, reason, now)
         elif subcall.tries < 2 or now < self._quiet_at:
-            # This retry is free: we now know the node's clock, or a long message was ahead.
-            self._replan(subcall, why, now + BACKOFF_S)
+            # This retry costs no budget. Either we had misjudged the node's clock and now know it,
+            # or the request was queued behind a large message.
+            self._replan(subcall, reason, now + BACKOFF_S)
         else:
-            self._retry(subcall, now, why, BACKOFF_S)
+            self._retry(subcall, now, reason, BACKOFF_S)
 
-    def _unknown(self, subcall: Subcall, now: float, why: str, is_last_try: bool) -> None:
+    def _handle_unknown_outcome(
+        self, subcall: Subcall, now: float, reason: str, *, is_last_try: bool
+    ) -> None:
         """Retry or fail when the node cannot tell whether the request was already applied.
 
         Only operations that are safe to repeat are retried. A SET is retried unless
         ``is_last_try``: the node judges by timestamps on its own clock, and the reply has improved
-        our estimate of that clock. ``why`` is the reason for the error message.
+        our estimate of that clock. ``reason`` goes into the error message.
         """
         if self.operation.is_set:
-            self._name_prior(subcall)
+            self._refer_to_current_request(subcall)
         if not self.operation.is_repeatable or (self.operation.is_set and is_last_try):
-            self._fail_as_unknown(why)
-        self._retry(subcall, now, why, self._backoff(subcall))
+            self._fail_as_unknown(reason)
+        self._retry(subcall, now, reason, self._backoff_s(subcall))
 
-    def _retry(self, subcall: Subcall, now: float, why: str, delay: float) -> None:
+    def _retry(self, subcall: Subcall, now: float, reason: str, delay: float) -> None:
         """Plan a retry; fail if the budget is spent."""
-        if self.error is None and not self._budget.spend(self._calls, now):
-            self.fail(Overloaded(f"{why}; no retry left (the budget is a tenth of all calls)"))
-        self._replan(subcall, why, now + delay)
+        if self.error is None and not self._budget.spend(self._call_count, now):
+            self.fail(Overloaded(f"{reason}; no retry left (the budget is a tenth of all calls)"))
+        self._replan(subcall, reason, now + delay)
 
-    def _backoff(self, subcall: Subcall) -> float:
-        limit: float = min(BACKOFF_S * 2 ** min(subcall.tries, 5), MAX_BACKOFF_S)
-        return limit * (0.5 + 0.5 * self._jitter())
+    def _backoff_s(self, subcall: Subcall) -> float:
+        """Return the wait before the next try: exponential backoff with random jitter."""
+        doublings = min(subcall.tries, _MAX_DOUBLINGS)
+        longest_s: float = min(BACKOFF_S * 2**doublings, MAX_BACKOFF_S)
+        return longest_s * (0.5 + 0.5 * self._jitter())
 
     # --- errors -----------------------------------------------------------------------------------
 
-    def _fail_as_unknown(self, why: str) -> None:
-        self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
+    def _fail_as_unknown(self, reason: str) -> None:
+        self.fail(DeadlineExceeded(f"it is not known whether this was applied: {reason}"))
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
+        """Build the error for a call that has timed out, naming the most specific known cause."""
         allowed_s = max(self._timeout_s + self._slack_s, 0)
         waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
         if self.has_progressed:
             waited += " since the link's last progress"
+
         if router is None:
             return DeadlineExceeded(f"no member responded in time ({waited})")
-        if fenced := next((s.fenced_by for s in self.subcalls if s.fenced_by), None):
-            return lost_quorum_error(fenced, router.tier_map)
-        asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
-        why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
-        refused = why and f"timed out after {allowed_s:.3g} s: {why}"
-        if asked:  # perhaps only a moment ago, after many refusals
-            silent = f"no response in time from {', '.join(sorted(asked))}"
-            text = f"{refused}; then {silent}" if refused else f"{silent} ({waited})"
-            return DeadlineExceeded(text)
-        if refused:
-            return Unavailable(refused)
+        for subcall in self.subcalls:
+            if subcall.fenced_by:
+                return lost_quorum_error(subcall.fenced_by, router.tier_map)
+
+        reasons = [subcall.reason for subcall in self.subcalls if subcall.reason]
+        refusal = f"timed out after {allowed_s:.3g} s: {reasons[0]}" if reasons else None
+
+        silent_nodes = {subcall.node for subcall in self.subcalls if subcall.node is not None}
+        if silent_nodes:
+            no_response = f"no response in time from {', '.join(sorted(silent_nodes))}"
+            if refusal:  # The last request may have been sent only just now, after many refusals.
+                return DeadlineExceeded(f"{refusal}; then {no_response}")
+            return DeadlineExceeded(f"{no_response} ({waited})")
+        if refusal:
+            return Unavailable(refusal)
+
         node = self.target(self.subcalls[0], router)
         return DeadlineExceeded(f"could not connect in time to {node} ({waited})")
+
+
+def _proves_not_applied(reply: Reply, subcall: Subcall) -> bool:
+    """Return whether a refusal proves that the answering node has not applied the request."""
+    if reply.status in _NOT_APPLIED:
+        return True
+    if reply.status is not Status.DEADLINE or not subcall.kept_ms:
+        return False
+
+    # Refusing a resent request as late proves this only while the node would still remember the
+    # write. After that, an earlier copy of the request may have been applied and forgotten.
+    remembered_until_ms = subcall.stamp + subcall.kept_ms
+    return reply.clock_ms <= remembered_until_ms
 
 
 def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
@@ -618,6 +740,24 @@ class Sent(NamedTuple):
     is_asking: bool = False
 
 
+class RequestRef(NamedTuple):
+    """Identifies an earlier request by the node that received it and by its id."""
+
+    node: str | None
+    rid: int
+
+
+_NO_REQUEST = RequestRef(node=None, rid=0)
+
+
+class _DoubtedNode(NamedTuple):
+    """A node that may have applied a request, as the map showed it when the request was sent."""
+
+    node: str
+    incarnation: str
+    cold_generation: int
+
+
 @dataclass(slots=True, eq=False)
 class Subcall:
     """The keys of a call that go to one node in one request, and their retry state.
@@ -637,24 +777,21 @@ class Subcall:
     is_reserved: bool = False  # the node has reserved room for the request
     sent_at: float = 0.0
     repeats: int = 0  # how often the request was resent with the same id
-    hopped: bool = False  # the request was sent on more than one connection
+    has_changed_connection: bool = False  # the request was sent on several connections
     repeat_at: float = 0.0
     # The request's node, as the map showed it at the time of sending.
     _incarnation: str = ""
     _was_up: bool = True
-    _cold: int = 0  # the generation of its cold tier
+    _cold_generation: int = 0  # the generation of its cold tier
     # Earlier requests that may have been applied.
-    # The node that may have applied one, with its incarnation and its cold tier's generation.
-    _doubt: tuple[str, str, int] | None = None
+    _doubt: _DoubtedNode | None = None
     prior: int = 0  # the id of such a request, for the next owner to look up
     began: float = 0.0  # when the first of them was sent
     horizon: float = math.inf  # until when the nodes remember them
     # All requests so far.
-    # The node and id of a refused request whose large body that node has kept.
-    body_at: tuple[str | None, int] = None, 0
-    # The node and id of the request for which that node has reserved room.
-    room_at: tuple[str, int] | None = None
-    has_asked: bool = False  # the last answer was to a request for room, so the next is no retry
+    body_at: RequestRef = _NO_REQUEST  # a refused request whose large body the node has kept
+    room_at: RequestRef | None = None  # the request for which the node has reserved room
+    has_asked_for_room: bool = False  # if so, the next request does not count as a retry
     restarts: int = 0  # how often a request was repeated, or its large body sent again
     tries: int = 0
     shed: int = 0  # the number of SHED answers
@@ -664,7 +801,7 @@ class Subcall:
     reason: str = ""  # why the last request was not applied
     not_before: float = 0.0  # the earliest time for the next request
 
-    def narrowed(self, subset: KeyIndices) -> Subcall:
+    def split_off(self, subset: KeyIndices) -> Subcall:
         """Split off the keys at the indices ``subset`` as a new group with the same retry state."""
         other = Subcall(subset)
         other._doubt = self._doubt
@@ -672,11 +809,7 @@ class Subcall:
         other.began = self.began
         other.horizon = self.horizon
         other.restarts = self.restarts
-        if subset == self.subset:
-            other.body_at = self.body_at
-            other.room_at = self.room_at
-            other.has_asked = self.has_asked
-            other.large_bytes = self.large_bytes
+
         other.tries = self.tries
         other.shed = self.shed
         other.unknown_at = self.unknown_at
@@ -684,26 +817,41 @@ class Subcall:
         other.reason = self.reason
         other.not_before = self.not_before
         other.fenced_by = self.fenced_by
+
+        # A body that the node has kept, or memory that it has reserved, only fits the same keys.
+        if subset == self.subset:
+            other.body_at = self.body_at
+            other.room_at = self.room_at
+            other.has_asked_for_room = self.has_asked_for_room
+            other.large_bytes = self.large_bytes
         return other
 
     def note_incarnation(self, member: Member | None) -> None:
         """Remember the state of the member about to be asked, to detect a restart later."""
         self._incarnation = member.incarnation if member else ""
         self._was_up = member is None or member.state is NodeState.UP
-        self._cold = member.tier(Tier.COLD).generation if member else 0
+        self._cold_generation = member.tier(Tier.COLD).generation if member else 0
 
     def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
-        """Record a sent request. It counts as a repetition if it has the previous request's id."""
-        is_repeated = sent.rid == self.rid
-        if not is_repeated and not self.prior:
-            self.began = at
-        self.repeats = self.repeats + 1 if is_repeated else 0
-        self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
-        is_body_resent = self.large_bytes and self.body_at[0] != sent.node and not self.has_asked
-        if not sent.is_asking and (is_repeated or is_body_resent):
-            self.restarts += 1
-        if not is_repeated:
+        """Record a sent request. It counts as a resend if it has the previous request's id."""
+        is_resend = sent.rid == self.rid
+        if is_resend:
+            self.repeats += 1
+            if sent.link_epoch != self.link_epoch:
+                self.has_changed_connection = True
+        else:
+            self.repeats = 0
+            self.has_changed_connection = False
             self.is_reserved = self.room_at is not None
+            if not self.prior:
+                self.began = at
+
+        is_body_resent = (
+            self.large_bytes and self.body_at.node != sent.node and not self.has_asked_for_room
+        )
+        if not sent.is_asking and (is_resend or is_body_resent):
+            self.restarts += 1
+
         self.node = sent.node
         self.rid = sent.rid
         self.link_epoch = sent.link_epoch
@@ -711,21 +859,31 @@ class Subcall:
         self.kept_ms = sent.kept_ms
         self.large_bytes = sent.large_bytes
         self.is_asking = sent.is_asking
-        self.body_at = None, 0
-        self.room_at = None
-        self.has_asked = False
         self.sent_at = at
-        self.tries += 1
         self.repeat_at = repeat_at
+        self.tries += 1
+
+        # This request has used up whatever the node had kept or reserved.
+        self.body_at = _NO_REQUEST
+        self.room_at = None
+        self.has_asked_for_room = False
 
     def set_horizon(self, horizon: float) -> None:
         self.horizon = horizon
 
     def note_status(self, status: Status, *, lacks_body: bool) -> None:
-        if self.large_bytes and not self.is_asking and not lacks_body:
-            self.body_at = self.node, self.rid
-        if status is not Status.DEADLINE:  # the last of many retries is often late
+        """Record what a reply means for later retries.
+
+        ``lacks_body`` says that the node no longer has a body that the request referred to.
+        """
+        node_has_body = self.large_bytes and not self.is_asking and not lacks_body
+        if node_has_body:
+            self.body_at = RequestRef(self.node, self.rid)
+
+        # The last of many retries is often late, which should not hide that the node was fenced.
+        if status is not Status.DEADLINE:
             self.fenced_by = self.node if status is Status.FENCED else None
+
         if status is Status.SHED:
             self.shed += 1
         elif status in TRY_AGAIN:
@@ -736,8 +894,8 @@ class Subcall:
     def note_room(self, *, is_reserved: bool) -> None:
         """Record the answer to a request for room, which does not count as a try."""
         assert self.node is not None
-        self.room_at = (self.node, self.rid) if is_reserved else None
-        self.has_asked = True
+        self.room_at = RequestRef(self.node, self.rid) if is_reserved else None
+        self.has_asked_for_room = True
         self.tries -= 1 + self.repeats
 
     def note_deferred(self) -> None:
@@ -745,7 +903,9 @@ class Subcall:
         self.reason = self.reason or f"{self.node} is waiting for its disk or for another node"
 
     def postpone(self, until: float) -> None:
-        self.repeat_at = self.not_before = until
+        """Send nothing for these keys before the time ``until``."""
+        self.repeat_at = until
+        self.not_before = until
 
     def reset(self, reason: str, not_before: float) -> None:
         """Give the request up; the next one gets a new id."""
@@ -771,7 +931,7 @@ class Subcall:
 
     def doubt_node(self) -> None:
         """Record that the node may have applied the request, regardless of later answers."""
-        self._doubt = (self.node or "", self._incarnation, self._cold)
+        self._doubt = _DoubtedNode(self.node or "", self._incarnation, self._cold_generation)
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
         """Return whether the request may have been replicated or handed over to another node.
@@ -781,7 +941,10 @@ class Subcall:
         """
         if router is None or not router.tier_map.may_have_copies:
             return False
-        has_left = all(m.id != self.node or m.handed_over for m in router.tier_map.present)
+
+        has_left = not any(
+            member.id == self.node and not member.handed_over for member in router.tier_map.present
+        )
         return not operation.is_set or router.tier_map.copies > 1 or has_left
 
     def name_prior(self, operation: Operation) -> bool:
@@ -796,8 +959,9 @@ class Subcall:
         if operation.is_set:
             self.prior = self.prior or self.rid
         elif operation.is_write and len(self.subset) == 1:
-            earlier, self.prior = self.prior, self.rid
-            return not earlier or operation.is_repeatable
+            had_prior = self.prior != 0
+            self.prior = self.rid
+            return not had_prior or operation.is_repeatable
         return True
 
     def is_in_doubt(self, node: str, member: Member | None) -> bool:
@@ -807,9 +971,10 @@ class Subcall:
         """
         if self._doubt is None or member is None:
             return False
-        doubted, incarnation, cold = self._doubt
-        has_rejoined = doubted == node and incarnation != member.incarnation
-        return has_rejoined and cold == member.tier(Tier.COLD).generation
+
+        doubted = self._doubt
+        has_restarted = doubted.node == node and doubted.incarnation != member.incarnation
+        return has_restarted and doubted.cold_generation == member.tier(Tier.COLD).generation
 
 
 class RetryBudget:
@@ -826,28 +991,32 @@ class RetryBudget:
     """
 
     def __init__(self) -> None:
-        self._saved = RESERVE
-        self._calls = 0
-        self._at = float("-inf")
+        self._balance = RESERVE
+        self._call_count = 0
+        self._refilled_at = float("-inf")
         self._poll_at: dict[str, float] = {}
         self.denied = 0
 
     def spend(self, calls: int, now: float) -> bool:
         """Take one retry from the budget, or return False. ``calls`` counts all calls so far."""
-        self._save(calls, now)
-        if self._saved < 1.0:
+        self._refill(calls, now)
+        if self._balance < 1.0:
             self.denied += 1
             return False
-        self._saved -= 1.0
+        self._balance -= 1.0
         return True
 
-    def _save(self, calls: int, now: float) -> None:
-        if self._saved < RESERVE:
-            passed_s = max(0.0, now - self._at) if self._at > float("-inf") else 0.0
-            self._saved = min(RESERVE, self._saved + RESERVE_PER_S * passed_s)
-        self._saved = min(MAX_SAVED, self._saved + RETRY_SHARE * (calls - self._calls))
-        self._calls = calls
-        self._at = now
+    def _refill(self, calls: int, now: float) -> None:
+        """Add the retries that were earned since the last refill, by time and by new calls."""
+        is_first_refill = self._refilled_at == float("-inf")
+        if self._balance < RESERVE and not is_first_refill:
+            elapsed_s = max(0.0, now - self._refilled_at)
+            self._balance = min(RESERVE, self._balance + RESERVE_PER_S * elapsed_s)
+
+        new_calls = calls - self._call_count
+        self._balance = min(MAX_SAVED, self._balance + RETRY_SHARE * new_calls)
+        self._call_count = calls
+        self._refilled_at = now
 
     def may_poll(self, node: str, now: float) -> bool:
         """Whether a call may poll a node that was not ready; at most one does per POLL_S."""

@@ -1,9 +1,8 @@
-"""The connection of an AsyncClient: one session per event loop, pumped by the loop's callbacks.
+"""Connects an AsyncClient to the cluster, with one session (set of connections) per event loop.
 
-All calls of one turn of the loop are sent by one pump at its end, reads of single keys as one
-request for each owner (`MergedRead`). The descriptors of ZeroMQ sockets are edge-triggered, and
-any use of a socket may consume an edge. So after each pump the sockets are checked once more for
-new messages.
+A *pump* is one pass of receiving and sending, which runs as a callback of the loop. All calls that
+are made in one iteration of the loop are sent by one pump at its end. Reads of single keys are
+merged into one request for each owner (`MergedRead`).
 """
 
 from __future__ import annotations
@@ -31,15 +30,16 @@ from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
-from .operations import ClusterOp, KeyIndices, check, cut
+from .operations import ClusterOp, KeyIndices, check, split_body
 from .session import MAX_SESSIONS, Pool, Session, SharedCall, SharedSession, counts_of
 
-MIN_S = 0.002  # with less time left, a merged read is not retried alone
+MIN_RETRY_TIME_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
 DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 _TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
 
 MAX_FILE_THREADS = 32  # of one client
+_MIN_TIMER_DELAY_S = 0.001
 
 
 class _Call:
@@ -84,23 +84,26 @@ class LoopSession:
             seeds,
             keys,
             router,
-            opened=self._opened,
-            closing=self._closing,
+            opened=self._watch_sockets,
+            closing=self._unwatch_sockets,
             speeds=speeds,
         )
-        self._fresh: list[_Call] = []  # not begun yet
+
+        self._queued_calls: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
-        self._is_pump_due = False
-        self._is_all_due = False  # check the ZeroMQ sockets too, not only direct connections
+        self._is_pump_scheduled = False
+        self._must_check_zmq = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
 
     async def call(self, operation: Operation, timeout: float) -> None:
-        """Run the operation within ``timeout`` seconds; raises its error, if any."""
+        """Run the operation within ``timeout`` seconds, and raise its error if it fails."""
         if self.session.is_closed:
             raise ClientClosed("the client is closed")
+
         call = _Call(operation, timeout, self.loop)
-        self._fresh.append(call)
+        self._queued_calls.append(call)
         self._pump_soon()
+
         try:
             error = await call.done
         except asyncio.CancelledError:
@@ -131,12 +134,14 @@ class LoopSession:
             self._timer.cancel()
         self.session.close()
         self._context.destroy(0)  # including sockets whose creation was interrupted
+
         waiting = [call for calls in self._waiting.values() for call in calls]
-        for call in (*waiting, *self._fresh):
+        for call in (*waiting, *self._queued_calls):
             if not self.loop.is_closed():
                 call.finish(ClientClosed("the client was closed"))
 
-    def _opened(self, link: Link) -> None:
+    def _watch_sockets(self, link: Link) -> None:
+        """Have the event loop schedule a pump whenever one of the link's sockets is ready."""
         if not watches_descriptors(self.loop):  # then only `known_version` uses this session
             return
         for descriptor in link.descriptors():
@@ -146,7 +151,8 @@ class LoopSession:
         for descriptor in link.writers():
             self.loop.add_writer(descriptor, self._pump_soon)
 
-    def _closing(self, link: Link) -> None:
+    def _unwatch_sockets(self, link: Link) -> None:
+        """Remove the link's sockets from the event loop, before they are closed or replaced."""
         if watches_descriptors(self.loop) and not self.loop.is_closed():
             for descriptor in link.descriptors():
                 self.loop.remove_reader(descriptor)
@@ -157,26 +163,32 @@ class LoopSession:
 
     def _pump_all_soon(self) -> None:
         """Schedule a pass of sending and receiving on all sockets, including ZeroMQ's."""
-        self._is_all_due = True
+        self._must_check_zmq = True
         self._pump_soon()
 
     def _pump_soon(self) -> None:
-        if not self._is_pump_due:
-            self._is_pump_due = True
+        if not self._is_pump_scheduled:
+            self._is_pump_scheduled = True
             self.loop.call_soon(self._pump)
 
     def _pump(self) -> None:
-        only_directly = not self._is_all_due
-        self._is_pump_due = self._is_all_due = False
+        """Start the queued calls, send and receive, and wake the tasks whose calls are done."""
+        only_directly = not self._must_check_zmq
+        self._is_pump_scheduled = False
+        self._must_check_zmq = False
         session = self.session
         now = monotonic()
         if session.is_closed:
             return
-        self._begin_all(now)
+
+        self._begin_queued_calls(now)
         session.pump_or_fail(now, only_directly=only_directly)
-        self._resolve()
-        used = [link for link in session.members if link.has_sent or not only_directly]
-        if any(link.is_readable for link in used):
+        self._report_finished_calls()
+
+        # ZeroMQ's descriptors are edge-triggered, and any use of a socket may consume an edge. So
+        # the loop might not tell us about messages that arrived while we were using the socket.
+        used_links = [link for link in session.members if link.has_sent or not only_directly]
+        if any(link.is_readable for link in used_links):
             self._pump_all_soon()
         self._set_timer()
 
@@ -187,39 +199,47 @@ class LoopSession:
         """
         if not self._waiting:
             return
-        at = self.loop.time() + max(self.session.wake_at() - monotonic(), 0.001)
+
+        # The event loop has its own clock, so convert the session's time to it.
+        fire_at = self.loop.time() + max(self.session.wake_at() - monotonic(), _MIN_TIMER_DELAY_S)
         if self._timer is not None:
-            if self._timer.when() <= at:
+            if self._timer.when() <= fire_at:
                 return
             self._timer.cancel()
-        self._timer = self.loop.call_at(at, self._on_timer)
+        self._timer = self.loop.call_at(fire_at, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         self._pump_all_soon()
 
-    def _begin_all(self, now: float) -> None:
+    def _begin_queued_calls(self, now: float) -> None:
         """Start the calls queued in this iteration of the event loop, merging single-key reads."""
-        fresh, self._fresh = self._fresh, []
-        router = self.session.feed.router
-        calls = [call for call in fresh if not call.done.done()]
-        for call in calls:  # start the timeouts now, as other tasks may have taken long to encode
+        queued, self._queued_calls = self._queued_calls, []
+        calls = [call for call in queued if not call.done.done()]  # Skip cancelled calls.
+
+        # Start the timeouts only now, because other tasks may have removed long to encode values.
+        for call in calls:
             call.operation.until = min(now + call.timeout, call.operation.until)
+
+        router = self.session.feed.router
         if len(calls) > 1 and router is not None:
-            reads = [call for call in calls if may_merge(call.operation)]
+            mergeable_reads = [call for call in calls if may_merge(call.operation)]
             calls = [call for call in calls if not may_merge(call.operation)]
-            for group in groups(reads, router):
+            for group in group_reads(mergeable_reads, router):
                 self._begin_reads(group, now)
+
         for call in calls:
             self._begin(call.operation, [call], now)
 
     def _begin_reads(self, calls: list[_Call], now: float) -> None:
+        """Start a group of single-key reads as one operation."""
         operation = calls[0].operation
         if len(calls) > 1:
             operation = MergedRead([cast(GetOp, call.operation) for call in calls])
         self._begin(operation, calls, now)
 
     def _begin(self, operation: Operation, calls: list[_Call], now: float) -> None:
+        """Start an operation, and remember which calls are waiting for its result."""
         attempt = self.session.begin(operation, now, operation.until, pumps=False)
         self._waiting[attempt] = calls
         for call in calls:
@@ -227,12 +247,13 @@ class LoopSession:
         if attempt.is_done:
             self._finish(attempt)
 
-    def _resolve(self) -> None:
+    def _report_finished_calls(self) -> None:
         for attempt in self.session.pop_finished():
             if attempt in self._waiting:
                 self._finish(attempt)
 
     def _finish(self, attempt: Attempt) -> None:
+        """End a finished attempt, and pass its result to the calls that wait for it."""
         calls = self._end(attempt)
         operation = attempt.operation
         if isinstance(operation, MergedRead):
@@ -246,10 +267,14 @@ class LoopSession:
         """Complete the calls of a merged read; retry unanswered ones singly, if time allows."""
         now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
+            # Each read gets the extra time that the merged read was given for a slow link.
             call.operation.waived_s = operation.waived_s
             call.operation.until += operation.waived_s
-            if is_answered or now >= call.operation.until - MIN_S:
-                call.finish(None if is_answered else error or _TOO_LATE)
+
+            if is_answered:
+                call.finish(None)
+            elif now >= call.operation.until - MIN_RETRY_TIME_S:
+                call.finish(error or _TOO_LATE)
             elif not call.done.done():
                 self._begin(call.operation, [call], now)
                 self._pump_soon()
@@ -266,21 +291,23 @@ class SharedLoopSession:
         self._shared = shared
 
     async def call(self, operation: Operation, timeout: float) -> None:
-        """Run the operation within ``timeout`` seconds; raises its error, if any."""
+        """Have the background thread run the operation, await it, and raise its error if any."""
         loop = asyncio.get_running_loop()
-        ours = _Call(operation, timeout, loop)
+        loop_call = _Call(operation, timeout, loop)
 
         def finish(error: TierclusterError | None) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop has ended
-                loop.call_soon_threadsafe(ours.finish, error)
+            # This runs in the background thread. RuntimeError means that the loop has ended.
+            with contextlib.suppress(RuntimeError):
+                loop.call_soon_threadsafe(loop_call.finish, error)
 
-        call = SharedCall(operation, finish)
+        shared_call = SharedCall(operation, finish)
         try:
-            self._shared.submit(call, timeout)
-            error = await ours.done
+            self._shared.submit(shared_call, timeout)
+            error = await loop_call.done
         except BaseException:
-            self._shared.withdraw(call)
+            self._shared.withdraw(shared_call)
             raise
+
         if error is not None:
             raise error
 
@@ -306,15 +333,23 @@ class Loops:
         self._file_threads: dict[tuple[int, int], ThreadPoolExecutor] = {}  # by process
 
     def call(self, operation: Operation, timeout: float) -> Awaitable[None]:
-        """Carry out the operation in the running loop. Unavailable once closed."""
+        """Carry out the operation on the running event loop's session.
+
+        Raises:
+            ClientClosed: The client is closed.
+        """
         if self.is_closed:
             raise ClientClosed("the client is closed")
-        current = self._current
+
+        session = self._current
         loop = asyncio.get_running_loop()
-        if current is None or current.loop is not loop or current.pid != os.getpid():
-            current = self._session_of(loop, MAX_SESSIONS) if watches_descriptors(loop) else None
-            self._current = current
-        return (current or SharedLoopSession(self._overflow.shared())).call(operation, timeout)
+        if session is None or session.loop is not loop or session.pid != os.getpid():
+            session = self._session_of(loop, MAX_SESSIONS) if watches_descriptors(loop) else None
+            self._current = session
+
+        if session is None:  # There are too many loops, or this loop cannot watch sockets.
+            return SharedLoopSession(self._overflow.shared()).call(operation, timeout)
+        return session.call(operation, timeout)
 
     @property
     def router(self) -> Router | None:
@@ -322,17 +357,17 @@ class Loops:
 
         New connections start from it, because the addresses that the user gave may be gone.
         """
-        known = [session.feed.router for session in self.sessions()]
-        routers = filter(None, known)
+        candidates = [session.feed.router for session in self.sessions()]
+        routers = [router for router in candidates if router is not None]
         return max(routers, key=lambda router: router.version, default=self._overflow.router)
 
     def own(self) -> LoopSession:
         """Return the running loop's session, even beyond MAX_SESSIONS; ClientClosed if closed."""
         if self.is_closed:
             raise ClientClosed("the client is closed")
-        own = self._session_of(asyncio.get_running_loop(), math.inf)
-        assert own is not None
-        return own
+        session = self._session_of(asyncio.get_running_loop(), max_sessions=math.inf)
+        assert session is not None
+        return session
 
     def file_threads(self) -> ThreadPoolExecutor:
         """Return the thread pool that runs `FileWork`; ClientClosed if the client is closed.
@@ -342,41 +377,54 @@ class Loops:
         """
         if self.is_closed:
             raise ClientClosed("the client is closed")
-        return self._file_threads.get(process()) or self._file_threads.setdefault(
-            process(), ThreadPoolExecutor(MAX_FILE_THREADS, "tiercluster-files")
-        )
 
-    def _session_of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
-        self._close_ended()
+        executor = self._file_threads.get(process())
+        if executor is None:
+            new_executor = ThreadPoolExecutor(MAX_FILE_THREADS, "tiercluster-files")
+            # `setdefault` is atomic, so threads that race here all get the same executor.
+            executor = self._file_threads.setdefault(process(), new_executor)
+        return executor
+
+    def _session_of(
+        self, loop: asyncio.AbstractEventLoop, max_sessions: float
+    ) -> LoopSession | None:
+        """Return the loop's session, creating it if needed; None if that would exceed the limit."""
+        self._close_ended_sessions()
         with fork_lock():
-            if loop not in self._sessions and len(self._sessions) < most:
+            if loop not in self._sessions and len(self._sessions) < max_sessions:
                 self._sessions[loop] = LoopSession(
                     self.seeds, self.keys, self._overflow.router, self._overflow.speeds
                 )
             return self._sessions.get(loop)
 
-    def _close_ended(self) -> None:
-        self._overflow.router = self.router
-        # A loop that is stopped but not closed has not ended: its thread may run it again.
-        for other in self._pop(
-            lambda session: session.pid != os.getpid() or session.loop.is_closed()
-        ):
-            self._close(other)
+    def _close_ended_sessions(self) -> None:
+        """Close the sessions of closed event loops, and set aside those inherited by a fork."""
 
-    def _pop(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
-        """Remove and return the sessions for which ``is_over`` is true.
+        def has_ended(session: LoopSession) -> bool:
+            # A loop that is stopped but not closed has not ended: its thread may run it again.
+            return session.pid != os.getpid() or session.loop.is_closed()
+
+        self._overflow.router = self.router  # Keep the newest map for future sessions.
+        for session in self._pop_sessions(has_ended):
+            self._close(session)
+
+    def _pop_sessions(self, should_remove: Callable[[LoopSession], bool]) -> list[LoopSession]:
+        """Remove and return the sessions for which ``should_remove`` is true.
 
         This is atomic, so two threads never get the same session.
         """
         with fork_lock():
-            taken = [session for session in list(self._sessions.values()) if is_over(session)]
-            for session in taken:
+            removed = [
+                session for session in list(self._sessions.values()) if should_remove(session)
+            ]
+            for session in removed:
                 del self._sessions[session.loop]
-        return taken
+        return removed
 
     def sessions(self) -> list[Session]:
-        own = [of_loop.session for of_loop in list(self._sessions.values())]
-        return [*own, *self._overflow.sessions()]
+        """Return all open sessions, including the one that several event loops share."""
+        sessions = [loop_session.session for loop_session in list(self._sessions.values())]
+        return sessions + self._overflow.sessions()
 
     def counts(self) -> Counts:
         return counts_of(self.sessions(), self.retired)
@@ -387,21 +435,28 @@ class Loops:
         return self._retired + self._overflow.retired
 
     def close(self) -> None:
+        """Close the sessions of all event loops."""
         self.is_closed = True
-        for session in self._pop(lambda session: True):
+        for session in self._pop_sessions(lambda session: True):
             self._close(session)
         self._current = None
         self._overflow.close()
         self._file_threads.pop(process(), None)  # its threads end when their work is done
 
     def _close(self, session: LoopSession) -> None:
+        """Close a session, in its own event loop if another thread is running that loop."""
         if session.pid != os.getpid():
-            self._inherited.append(session)  # the parent's: must not be used or collected
+            # The session belongs to the parent process, and must be neither used nor collected.
+            self._inherited.append(session)
             return
+
         with fork_lock():
             self._retired = self._retired + session.session.counts
-        if session.loop.is_running() and session.loop is not _running_loop():
-            with contextlib.suppress(RuntimeError):  # the loop has ended: see `end_with`
+
+        runs_in_other_thread = session.loop.is_running() and session.loop is not _running_loop()
+        if runs_in_other_thread:
+            # If the loop has just ended, the finalizer from `end_with` closes the sockets.
+            with contextlib.suppress(RuntimeError):
                 session.loop.call_soon_threadsafe(session.close)
         else:
             session.close()
@@ -451,20 +506,28 @@ class MergedRead(ClusterOp):
         return Get(keys, at_once=True, claims=claims, inline_bytes=inline_bytes), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        """Pass each value in the reply to the read that asked for it.
+
+        Reads whose keys the node has left out stay unanswered, and are retried separately later.
+        """
         fields = reply.fields
         assert isinstance(fields, Values)
         check(len(fields.sizes) == len(fields.flags) == len(subset), "sizes of values")
-        datas = cut(reply.body, fields.sizes)
-        for i, data, flags, size in zip(subset, datas, fields.flags, fields.sizes, strict=True):
-            read = self.reads[i]
+
+        values = split_body(reply.body, fields.sizes)
+        for index, value, flags, size in zip(
+            subset, values, fields.flags, fields.sizes, strict=True
+        ):
+            read = self.reads[index]
             if size != LEFT_OUT:
-                read.datas[0] = data
+                read.datas[0] = value
                 read.flags[0] = flags
                 read.note_answer_of(self)
-                self.answered[i] = True
+                self.answered[index] = True
                 self.calls += 1
-        for i, version in zip(subset, fields.claimed, strict=False):
-            self.reads[i].claimed = version
+
+        for index, version in zip(subset, fields.claimed, strict=False):
+            self.reads[index].claimed = version
         return ()
 
     def hits_and_misses(self) -> tuple[int, int]:
@@ -473,20 +536,23 @@ class MergedRead(ClusterOp):
 
 
 def may_merge(operation: Operation) -> bool:
+    """Return whether this is a plain read of one key, which can share a request with others."""
     return type(operation) is GetOp and len(operation.keys) == 1 and not operation.meta
 
 
-def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
+def group_reads(calls: Iterable[C], router: Router) -> list[list[C]]:
     """Group up to MAX_MERGED reads with the same owner and patience, and similar deadlines."""
-    by_owner: defaultdict[tuple[str | None, Patience], list[list[C]]] = defaultdict(list)
+    groups_by_owner: defaultdict[tuple[str | None, Patience], list[list[C]]] = defaultdict(list)
     for call in calls:
         operation = call.operation
-        mine = by_owner[router.owner_of(operation.keys[0]), operation.patience]
-        if mine and _may_join(operation, mine[-1]):
-            mine[-1].append(call)
+        owner = router.owner_of(operation.keys[0])
+        groups = groups_by_owner[owner, operation.patience]
+        if groups and _may_join(operation, groups[-1]):
+            groups[-1].append(call)
         else:
-            mine.append([call])
-    return [group for mine in by_owner.values() for group in mine]
+            groups.append([call])
+
+    return [group for groups in groups_by_owner.values() for group in groups]
 
 
 def _may_join(operation: Operation, group: Sequence[PendingCall]) -> bool:

@@ -1,6 +1,7 @@
-"""What a session knows of the members: its links to them, the newest tier map, and their outages.
+"""A client's links to the cluster's members, its copy of the tier map, and its record of outages.
 
-`Members` opens links, greets each member, and keeps a subscription to the map at one that answers.
+A *seed* is a node address that the user has given. `Members` opens links, greets each member with a
+HELLO request, and keeps a subscription to the map at a member that answers.
 A member that answers at a seed is reached there, whatever address the map has for it: the seed may
 be a tunnel, or a published port. Times are monotonic seconds, and the waits for an answer are those
 on a LAN (`RoundTrip`).
@@ -9,12 +10,12 @@ on a LAN (`RoundTrip`).
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import count
 from operator import attrgetter
+from typing import NamedTuple
 
 import zmq
 
@@ -87,11 +88,18 @@ REMEDIES = (
     'proxy="socks5://HOST:PORT" (--proxy, TIERCLUSTER_PROXY; `ssh -D` is such a proxy)'
 )
 
-_decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
+_decode_map_cached = lru_cache(1)(decode_map)  # every member's welcome brings the same map
 
 
 class DifferentClusters(Unavailable):
     """The node addresses that the user has given belong to more than one cluster."""
+
+
+class _TimedRequest(NamedTuple):
+    """A request whose reply will measure a link's round-trip time."""
+
+    rid: int
+    sent_at: float
 
 
 class Members:
@@ -121,35 +129,39 @@ class Members:
         self._context = context
         self._seeds = seeds
         self._keys = keys and renewed(keys)  # the client may be older than the last rotation
-        self._keys_at = 0.0  # when the keys were last reloaded
+        self._keys_loaded_at = 0.0  # when the keys were last reloaded
         # Calls that began before this do not give up early, because their connections may have
         # failed only with the old keys.
-        self._trusted_at = 0.0
+        self._failures_count_from = 0.0
         self._client = client
-        self._opened = opened or _ignore
-        self._closing = closing or _ignore
+        self._on_opened = opened or _ignore
+        self._on_closing = closing or _ignore
         self._connect_direct = connect
+
         self.feed = MapFeed(router)
         self.has_changed = True
         self.last_rid = 0
         self.links: dict[str, Link] = {}  # by address
         self.by_node: dict[str, Link] = {}
         self.routed: Router | None = None  # the router for which `by_node` was built
-        self._dialled_in = 0  # the version of the last map that `route` has seen
-        self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
-        # By link, the id and send time of the request that is measuring the round trip.
-        self._sent_at: dict[Link, tuple[int, float]] = {}
+        self._routed_version = 0  # the version of the last map that `route` has seen
+        self._internal_requests: dict[int, Link] = {}  # unanswered greetings and map requests
+        self._timed_requests: dict[Link, _TimedRequest] = {}
+
+        # Choosing a cluster.
         self._foreign_addresses: set[str] = set()  # addresses where another cluster answered last
-        self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
+        self._seed_maps: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
         self._choose_by = math.inf  # when to stop waiting for further seeds
         self._needed_by = math.inf  # when a waiting call has used half of its time
         self.conflict: TierclusterError | None = None  # the seeds are of different clusters
+
+        # The subscription to the map.
         self._subscribed: Link | None = None
         # The link of the last member to report on its quorum, if it reported none.
         self._without_quorum: Link | None = None
         self.renew_at = 0.0
-        self._elsewhere_at = 0.0
-        self._elsewhere_turn = 0
+        self._ask_others_at = 0.0
+        self._ask_others_count = 0
 
     def __iter__(self) -> Iterator[Link]:
         return iter(tuple(self.links.values()))
@@ -157,7 +169,7 @@ class Members:
     # --- the state of links ---------------------------------------------------------------------
 
     def maintain(self, link: Link, now: float) -> None:
-        """Process the link's monitor events, and greet the member (HELLO) if that is due.
+        """Process the link's connection events, and greet the member (HELLO) if that is due.
 
         A member is greeted if it is newly connected, or had no map at the last greeting: it may
         turn out to belong to another cluster.
@@ -168,31 +180,43 @@ class Members:
             if link.is_key_refused:
                 self._reload_keys(now, KEYS_HURRIED_S)
                 self._greet_others(now)
-            if not link.is_ready:  # our own requests there will not be answered
-                self._own = {rid: k for rid, k in self._own.items() if k is not link}
-        is_known = link.offset_ms is not None and link.cluster != NO_CLUSTER
+            if not link.is_ready:
+                self._forget_internal_requests(link)
+
         if self._subscribed is None and not link.is_up and link.is_searching:
-            self.renew_by(now + SEARCH_S)
-        if link.is_up and not is_known and now >= link.greeted_at + GREETING_S + link.path.slack_s:
+            self.renew_by(now + SEARCH_S)  # Check soon whether the host name has resolved.
+
+        is_identified = link.offset_ms is not None and link.cluster != NO_CLUSTER
+        needs_greeting = link.is_up and not is_identified
+        if needs_greeting and now >= link.greeted_at + GREETING_S + link.path.slack_s:
             self._greet(link, now)
+
+    def _forget_internal_requests(self, lost_link: Link) -> None:
+        """Stop waiting for replies to the greetings and map requests sent on a lost link."""
+        self._internal_requests = {
+            rid: link for rid, link in self._internal_requests.items() if link is not lost_link
+        }
 
     def maintain_direct(self, link: Link, now: float) -> None:
         """Open, advance or close the link's direct TCP connection, as its state requires."""
         direct = link.direct
         if direct is None:
             if link.open_direct(self._connect_direct, self._client, now):
-                self._opened(link)
+                self._on_opened(link)
             return
+
         if direct.is_ready:
             direct.proceed(now, link.path.slack_s)
             if direct.has_progressed(now):
                 link.pulse.progressed(now)
         elif not direct.is_broken:
             direct.greet(now, link.path.slack_s)
+
         if direct.is_broken or not link.is_up or direct.offer != link.offer:
-            self._closing(link)
+            # The callbacks let an event loop update the set of sockets that it polls.
+            self._on_closing(link)
             link.close_direct()
-            self._opened(link)
+            self._on_opened(link)
             self.has_changed = True
 
     def watch_directs(self, now: float) -> None:
@@ -202,22 +226,25 @@ class Members:
         that have unsent bytes.
         """
         for link in self.links.values():
-            if (direct := link.direct) is None:
+            direct = link.direct
+            if direct is None:
                 continue
+
             direct.begin_wait(now)
             if direct.is_writing != direct.is_watched:
-                self._closing(link)
+                # Unregister the link's sockets with the caller, and register them again.
+                self._on_closing(link)
                 direct.is_watched = not direct.is_watched
-                self._opened(link)
+                self._on_opened(link)
 
     def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
         """Reconnect all links if the keys on disk were rotated. Pending requests are resent."""
-        if self._keys is None or now < self._keys_at + period_s:
+        if self._keys is None or now < self._keys_loaded_at + period_s:
             return
-        self._keys_at = now
+        self._keys_loaded_at = now
         keys = renewed(self._keys)
         if keys is not self._keys:
-            self._trusted_at = now + OLD_KEYS_S
+            self._failures_count_from = now + OLD_KEYS_S
             self._use_keys(keys)
 
     def _use_keys(self, keys: CurveKeys) -> None:
@@ -229,39 +256,52 @@ class Members:
     def _greet_others(self, now: float) -> None:
         """Greet all connected members, to see whether they accept a key that one has rejected."""
         for link in self:
-            if link.is_up and link not in self._own.values():
+            if link.is_up and link not in self._internal_requests.values():
                 self._greet(link, now)
 
-    def pop_own(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
+    def pop_internal_request(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
         """Mark request ``rid`` as answered; return False unless it is a greeting or map request.
 
         The reply also measures the round trip, unless it may have been delayed. That is so if a
         long message has been under way, or if the request was sent before ``waited_since``: the
         time since which replies were read promptly.
         """
-        if (link := self._own.pop(rid, None)) is None:
+        link = self._internal_requests.pop(rid, None)
+        if link is None:
             return False
         link.pulse.answered()
-        timed, sent_at = self._sent_at.get(link, (0, now))
-        if timed == rid and sent_at >= waited_since and link.pulse.progress_at < sent_at:
-            link.measure(now - sent_at)
+
+        timed = self._timed_requests.get(link)
+        if timed is not None and timed.rid == rid:
+            was_read_promptly = timed.sent_at >= waited_since
+            was_link_free = link.pulse.progress_at < timed.sent_at
+            if was_read_promptly and was_link_free:
+                link.measure(now - timed.sent_at)
         return True
 
     def apply_map(self, link: Link, reply: Reply) -> None:
-        """Apply the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
-        before = self.feed.router
-        if isinstance(reply.fields, Welcome):
-            link.offer = offer_in(reply.fields, reply.body, has_keys=self._keys is not None)
-            link.limit_writes(reply.fields.unreserved_bytes)
-            self._apply_welcome(link, reply.fields)
-        elif isinstance(reply.fields, MapUpdate) and before is None:
-            if reply.fields.base == 0:
-                self._offer(link, _read_map(reply.fields.data))
-        elif isinstance(reply.fields, MapUpdate):
-            is_applied = self.feed.apply(reply.fields, reply.map_version)
+        """Apply the tier map in a reply, if it carries one.
+
+        Raises:
+            ProtocolError: The map cannot be decoded.
+        """
+        old_router = self.feed.router
+        fields = reply.fields
+
+        if isinstance(fields, Welcome):
+            link.offer = offer_in(fields, reply.body, has_keys=self._keys is not None)
+            link.limit_writes(fields.unreserved_bytes)
+            self._apply_welcome(link, fields)
+        elif isinstance(fields, MapUpdate) and old_router is None:
+            is_snapshot = fields.base == 0  # A delta is useless without an earlier map.
+            if is_snapshot:
+                self._note_seed_map(link, _read_map(fields.data))
+        elif isinstance(fields, MapUpdate):
+            is_applied = self.feed.apply(fields, reply.map_version)
             if not is_applied:
                 self.ask_for_map(link)
-        if self.feed.router is not before:
+
+        if self.feed.router is not old_router:
             self.has_changed = True
 
     def _apply_welcome(self, link: Link, welcome: Welcome) -> None:
@@ -275,38 +315,45 @@ class Members:
         link.cluster = tier_map.identity
         self.has_changed = True
         self._reroute_if_alias(link)
+
         if self.feed.router is None:
-            self._offer(link, tier_map)
+            self._note_seed_map(link, tier_map)
             return
-        if is_foreign := _is_other_history(welcome, tier_map, self.feed.router.tier_map):
+
+        is_foreign = _is_other_history(welcome, tier_map, self.feed.router.tier_map)
+        if is_foreign:
             self._foreign_addresses.add(link.address)
-            if not self._may_switch(link, tier_map):
+            if not self._may_switch_cluster(link, tier_map):
                 self._close(link)
                 self.open_more()
                 return
             self._foreign_addresses.clear()
+
         self._foreign_addresses.discard(link.address)
         self.feed.use(tier_map, another_cluster=is_foreign)
-        self._check_node(link)
+        self._reconnect_if_wrong_node(link)
 
-    def _may_switch(self, link: Link, tier_map: TierMap) -> bool:
+    def _may_switch_cluster(self, link: Link, tier_map: TierMap) -> bool:
         """Return whether to adopt an unrelated map, which requires that all our nodes are gone.
 
         A different cluster must also answer at an address that the user has given. Any other
         address comes from our old map, and may have been reassigned.
         """
-        ours = self.feed.cluster
-        if any(
-            other.cluster == ours for other in self if other.address not in self._foreign_addresses
-        ):
-            return False
-        is_named = tier_map.identity == ours or link.address in list(self._seeds)
-        return is_named and all(map(self._is_gone, self._up_addresses()))
+        our_cluster = self.feed.cluster
+        for other in self:
+            if other.cluster == our_cluster and other.address not in self._foreign_addresses:
+                return False
 
-    def _check_node(self, link: Link) -> None:
-        """Reconnect if another node answers than the one that the map has at this address."""
-        there = {m.id for m in self._up() if m.address == link.address}
-        if there and link.node not in there:
+        if tier_map.identity != our_cluster and link.address not in list(self._seeds):
+            return False
+        return all(self._is_gone(address) for address in self._up_addresses())
+
+    def _reconnect_if_wrong_node(self, link: Link) -> None:
+        """Reconnect if the node that answers is not the one that the map has at this address."""
+        expected_nodes = {
+            member.id for member in self._up_members() if member.address == link.address
+        }
+        if expected_nodes and link.node not in expected_nodes:
             link.reconnect_later(link.greeted_at)
 
     def limit_seed_wait(self, now: float, deadline: float) -> None:
@@ -317,9 +364,10 @@ class Members:
         earlier = self._needed_by if self._needed_by > now else math.inf
         self._needed_by = min(earlier, (now + deadline) / 2)
 
-    def _offer(self, link: Link, tier_map: TierMap) -> None:
+    def _note_seed_map(self, link: Link, tier_map: TierMap) -> None:
+        """Keep a seed's map as a candidate for the session's first map."""
         link.cluster = tier_map.identity
-        self._offers[link] = tier_map
+        self._seed_maps[link] = tier_map
 
     def _choose_cluster(self, now: float) -> None:
         """Adopt a first tier map once all initial addresses (seeds) have answered or timed out.
@@ -327,33 +375,48 @@ class Members:
         If the seeds belong to different clusters, no map is adopted: clients that chose differently
         would miss each other's writes.
         """
-        self._offers = {
+        # Drop empty maps, and those of seeds that have disconnected, which resets `link.cluster`.
+        self._seed_maps = {
             link: tier_map
-            for link, tier_map in self._offers.items()
-            if tier_map.members and link.cluster == tier_map.identity  # None after a disconnect
+            for link, tier_map in self._seed_maps.items()
+            if tier_map.members and link.cluster == tier_map.identity
         }
-        had_conflict, self.conflict = self.conflict, _conflict_among(self._offers)
-        self.has_changed |= (had_conflict is None) != (self.conflict is None)
-        if not self._offers or self.conflict is not None:
+
+        had_conflict = self.conflict is not None
+        self.conflict = _conflict_among(self._seed_maps)
+        has_conflict = self.conflict is not None
+        if has_conflict != had_conflict:
+            self.has_changed = True
+        if has_conflict or not self._seed_maps:
             self._choose_by = math.inf
             return
+
         self._choose_by = min(self._choose_by, now + MAX_SEEDS_S, self._needed_by)
-        is_open = any(not (link.cluster or link.failed_at or link.refusal) for link in self)
-        if is_open and now < self._choose_by:
-            return
-        offers, self._offers = self._offers, {}
+        have_all_responded = all(link.cluster or link.failed_at or link.refusal for link in self)
+        if have_all_responded or now >= self._choose_by:
+            self._adopt_newest_seed_map(now)
+
+    def _adopt_newest_seed_map(self, now: float) -> None:
+        """Make the newest of the maps that the seeds have sent the session's first map."""
+        maps_by_link = self._seed_maps
+        self._seed_maps = {}
         self.has_changed = True
         self._choose_by = math.inf
         self.renew_at = now
-        self.feed.use(max(offers.values(), key=attrgetter("version")))
-        for link in offers:
-            self._check_node(link)
-        if any(link.path.slack_s for link in offers):
+
+        newest_map = max(maps_by_link.values(), key=attrgetter("version"))
+        self.feed.use(newest_map)
+        for link in maps_by_link:
+            self._reconnect_if_wrong_node(link)
+
+        is_cluster_distant = any(link.path.slack_s for link in maps_by_link)
+        if is_cluster_distant:
+            # Connect to the members in parallel, because each connection takes six round trips.
             self.route()
-            self.open_more()  # connect in parallel, as each connection takes six round trips
+            self.open_more()
 
     @property
-    def due(self) -> float:
+    def next_timer_at(self) -> float:
         """When the map subscription must be renewed, or the wait for the first map ends."""
         return min(self.renew_at, self._choose_by)
 
@@ -383,24 +446,28 @@ class Members:
         )
         return request.rid if link.send(encode_request(request)) else 0
 
-    def _send_own(self, link: Link, kind: Kind, fields: Fields) -> int:
+    def _send_internal(self, link: Link, kind: Kind, fields: Fields) -> int:
         """Send a HELLO or a map request, and remember that its reply belongs to no user's call.
 
         Return the request's id, or 0 if it was not sent.
         """
-        if rid := self.send(link, kind, fields):
-            self._own[rid] = link
+        rid = self.send(link, kind, fields)
+        if rid:
+            self._internal_requests[rid] = link
         return rid
 
     def _greet(self, link: Link, now: float) -> None:
-        if rid := self._send_own(link, Kind.HELLO, Hello()):
+        """Send a HELLO, to which the member replies with its identity and its map."""
+        rid = self._send_internal(link, Kind.HELLO, Hello())
+        if rid:
             link.greeted_at = now
-            self._time(link, rid, now)
+            self._time_round_trip(link, rid, now)
 
-    def _time(self, link: Link, rid: int, now: float) -> None:
+    def _time_round_trip(self, link: Link, rid: int, now: float) -> None:
         """Measure the round trip with this request, unless an earlier one is being timed."""
-        if self._sent_at.get(link, (0, now))[0] not in self._own:
-            self._sent_at[link] = rid, now
+        timed = self._timed_requests.get(link)
+        if timed is None or timed.rid not in self._internal_requests:
+            self._timed_requests[link] = _TimedRequest(rid, sent_at=now)
 
     def ask_for_map(self, link: Link) -> None:
         """Ask this member for its newer map, unless a greeting or subscription is pending there.
@@ -408,8 +475,8 @@ class Members:
         This does nothing before the first map is chosen, when every member seems to have a newer
         one.
         """
-        if self.feed.router is not None and link not in self._own.values():
-            self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+        if self.feed.router is not None and link not in self._internal_requests.values():
+            self._send_internal(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
     def note_quorum(self, link: Link, reply: Reply, now: float) -> None:
         """Record whether a node reports a lost quorum, and if so ask another node for the map."""
@@ -425,83 +492,137 @@ class Members:
         A member that refuses calls or has no quorum may be partitioned, and so may the member that
         we subscribe to. Neither would then learn of the keys' new owners.
         """
-        if now < self._elsewhere_at:
+        if now < self._ask_others_at:
             return
-        self._elsewhere_at = now + ELSEWHERE_S
-        self._elsewhere_turn += 1
-        others = [member.id for member in _spread(self._up()) if member.id != refusing.node]
-        link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
-        if link is not None and link.is_ready:  # else its welcome brings the map
+        self._ask_others_at = now + ELSEWHERE_S
+        self._ask_others_count += 1
+
+        members = _interleave_by_location(self._up_members())
+        other_nodes = [member.id for member in members if member.id != refusing.node]
+        if not other_nodes:
+            return
+
+        next_node = other_nodes[self._ask_others_count % len(other_nodes)]
+        link = self._connect(next_node)
+        # A link that is still connecting gets the map anyway, in the reply to its greeting.
+        if link is not None and link.is_ready:
             self.ask_for_map(link)
 
     def keep_subscription(self, now: float, is_awaited: Callable[[], bool]) -> None:
-        """Keep a map subscription at a responsive member; renew sooner if a call needs a map."""
+        """Renew the subscription to the map when due, or move it if its member stops responding.
+
+        ``is_awaited`` returns whether a call is waiting for a map, which makes renewals frequent.
+        """
         self._reload_keys(now)
-        if self._offers:
+        if self._seed_maps:
             self._choose_cluster(now)
         self.route()
+
         link = self._subscribed
         if link is None or not link.is_ready or _is_silent(link, now):
-            link = self._live_link(now)
+            link = self._find_responsive_link(now)
         elif now < self.renew_at:
             return
-        if link is None:
+
+        if link is None:  # No member responds, so try further addresses.
             self._subscribed = None
             self.renew_at = now + GREETING_S
             self.open_more()
-        elif rid := self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
-            self._time(link, rid, now)
+            return
+
+        rid = self._send_internal(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+        if rid:
+            self._time_round_trip(link, rid, now)
             link.silent_since = link.silent_since or now
             self._subscribed = link
-            self.renew_at = now + (GREETING_S if is_awaited() else RENEW_S)
+            renew_after_s = GREETING_S if is_awaited() else RENEW_S
+            self.renew_at = now + renew_after_s
 
     def renew_by(self, at: float) -> None:
         """Renew the subscription, and so fetch the newest map, no later than this."""
         self.renew_at = min(self.renew_at, at)
 
-    def _live_link(self, now: float) -> Link | None:
-        links = [k for k in self.links.values() if k.is_ready and not _is_silent(k, now)]
-        return links[0] if links else None
+    def _find_responsive_link(self, now: float) -> Link | None:
+        """Return a link that is ready and has no overdue reply, or None if there is none."""
+        for link in self.links.values():
+            if link.is_ready and not _is_silent(link, now):
+                return link
+        return None
 
     def route(self) -> None:
         """Assign the links to the nodes of the newest map; close those that lead to no member."""
         router = self.feed.router
         if router is self.routed or router is None:
             return
+
         self.routed = router
-        members = router.members
-        known = self._dialled_in or router.version
-        self._dialled_in = router.version
-        for member in self._up():
-            if member.since_version > known and member.address in self.links:
+        self._redial_new_members(router)
+        self._assign_links(router)
+        self._close_unused_links()
+
+    def _redial_new_members(self, router: Router) -> None:
+        """Retry the connections to members that have come up since the previous map."""
+        previous_version = self._routed_version or router.version
+        self._routed_version = router.version
+        for member in self._up_members():
+            if member.since_version > previous_version and member.address in self.links:
                 self.links[member.address].redial()
-        advertised = {m.id: self.links[m.address] for m in members if m.address in self.links}
-        for node, link in advertised.items():
-            link.expect(node)
-        aliases = self._aliases({m.address for m in members})
-        # The link that has answered first stays, because switching would resend requests.
-        kept = {
-            node: k for node, k in advertised.items() if k.is_ready and self.by_node.get(node) is k
+
+    def _assign_links(self, router: Router) -> None:
+        """Choose the link for each member, which may be reachable at more than one address."""
+        members = router.members
+        advertised_links = {
+            member.id: self.links[member.address]
+            for member in members
+            if member.address in self.links
         }
-        self.by_node = advertised | {m.id: aliases[m.id] for m in members if m.id in aliases} | kept
-        used = set(self.by_node.values())
-        seeds = list(self._seeds)
-        if any(link.is_ready for link in used):
-            for link in self:
-                if link not in used and (link.is_ready or link.address not in seeds):
-                    self._close(link)
+        for node, link in advertised_links.items():
+            link.expect(node)
 
-    def _aliases(self, advertised: set[str]) -> dict[str, Link]:
-        """Return the links that reach members at user-given addresses which the map lacks.
+        # An address that the user has given takes precedence over the address in the map.
+        alias_links = self._links_at_aliases({member.address for member in members})
+        chosen_links = dict(advertised_links)
+        for member in members:
+            if member.id in alias_links:
+                chosen_links[member.id] = alias_links[member.id]
 
-        Such an address may be a tunnel. The result is keyed by member id.
+        # But a working link that is already in use stays, because switching would resend requests.
+        for node, link in advertised_links.items():
+            if link.is_ready and self.by_node.get(node) is link:
+                chosen_links[node] = link
+        self.by_node = chosen_links
 
-        If several such links reach one member, the link already in use wins.
+    def _close_unused_links(self) -> None:
+        """Close the links that serve no member, once at least one member is connected.
+
+        Links to seeds that have not answered yet stay open.
         """
-        links = [self.links.get(seed) for seed in self._seeds if seed not in advertised]
-        ours = [k for k in links if k is not None and k.is_ready and k.cluster == self.feed.cluster]
-        ours.sort(key=lambda link: self.by_node.get(link.node) is link)
-        return {link.node: link for link in ours}
+        used_links = set(self.by_node.values())
+        seeds = list(self._seeds)
+        if not any(link.is_ready for link in used_links):
+            return
+
+        for link in self:
+            is_unanswered_seed = not link.is_ready and link.address in seeds
+            if link not in used_links and not is_unanswered_seed:
+                self._close(link)
+
+    def _links_at_aliases(self, advertised: set[str]) -> dict[str, Link]:
+        """Return, by member id, the working links to seeds that are not ``advertised`` in the map.
+
+        Such an address may be a tunnel. If several reach one member, the link already in use wins.
+        """
+        alias_links = []
+        for seed in self._seeds:
+            link = self.links.get(seed)
+            if seed in advertised or link is None:
+                continue
+            if link.is_ready and link.cluster == self.feed.cluster:
+                alias_links.append(link)
+
+        # Sort the links in use to the end, so that they overwrite the others.
+        alias_links.sort(key=lambda link: self.by_node.get(link.node) is link)
+        return {link.node: link for link in alias_links}
 
     def _reroute_if_alias(self, link: Link) -> None:
         """Have links assigned to nodes anew, unless this link uses its node's address in the map.
@@ -516,23 +637,30 @@ class Members:
     # --- links ----------------------------------------------------------------------------------
 
     def _open(self, address: str) -> Link:
+        """Create a link to an address, which starts connecting in the background."""
         try:
             link = Link(self._context, address, self._keys, proxy_of(self._seeds))
         except zmq.ZMQError as error:
             raise Unavailable(f"cannot connect to {address}: {error}") from None
-        if far := [other.round_trip.smoothed_s for other in self if other.path.slack_s]:
-            link.round_trip.guess(min(far))
+
+        # If other members are distant, this one probably is, too.
+        long_round_trips_s = [other.round_trip.smoothed_s for other in self if other.path.slack_s]
+        if long_round_trips_s:
+            link.round_trip.guess(min(long_round_trips_s))
+
         self.links[address] = link
-        self._opened(link)
+        self._on_opened(link)
         return link
 
     def _close(self, link: Link) -> None:
-        self._closing(link)
+        """Close a link, and remove every reference to it."""
+        self._on_closing(link)
         link.close()
+
         self.links.pop(link.address, None)
-        self._sent_at.pop(link, None)
-        self.by_node = {node: k for node, k in self.by_node.items() if k is not link}
-        self._own = {rid: k for rid, k in self._own.items() if k is not link}
+        self._timed_requests.pop(link, None)
+        self.by_node = {node: other for node, other in self.by_node.items() if other is not link}
+        self._forget_internal_requests(link)
         if self._subscribed is link:
             self._subscribed = None
         if self._without_quorum is link:
@@ -540,17 +668,24 @@ class Members:
 
     def open_more(self) -> None:
         """Connect to further members and seeds, in search of one that is alive."""
-        advertised = [m.address for m in _spread(self._up()) if not self._is_aliased(m)]
-        for addresses in (advertised, list(self._seeds)):
-            tried = filter(None, map(self.links.get, addresses))
-            spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in tried)
-            for address in addresses:
-                if spare > 0 and address not in self.links:
-                    self._open(address)
-                    self.routed = None
-                    spare -= 1
+        members = _interleave_by_location(self._up_members())
+        member_addresses = [member.address for member in members if not self._is_aliased(member)]
+        self._open_some(member_addresses)
+        self._open_some(list(self._seeds))
+
+    def _open_some(self, addresses: list[str]) -> None:
+        """Open links to these addresses, until MAX_SPARE_LINKS of them are still connecting."""
+        links = [self.links[address] for address in addresses if address in self.links]
+        connecting_count = len([link for link in links if not link.is_ready])
+
+        for address in addresses:
+            if connecting_count < MAX_SPARE_LINKS and address not in self.links:
+                self._open(address)
+                self.routed = None  # Have `route` assign the new link.
+                connecting_count += 1
 
     def _is_aliased(self, member: Member) -> bool:
+        """Return whether the member is connected at another address than the one in the map."""
         link = self.by_node.get(member.id)
         return link is not None and link.is_ready and link.address != member.address
 
@@ -558,14 +693,14 @@ class Members:
         return [*self._up_addresses(), *self._seeds]
 
     def _up_addresses(self) -> list[str]:
-        return [m.address for m in self._up()]
+        return [member.address for member in self._up_members()]
 
-    def _up(self) -> list[Member]:
+    def _up_members(self) -> list[Member]:
         router = self.feed.router
         members = router.tier_map.members if router else ()
-        return [m for m in members if m.state is NodeState.UP]
+        return [member for member in members if member.state is NodeState.UP]
 
-    def reach(self, node: str) -> int | None:
+    def connection_epoch(self, node: str) -> int | None:
         """Return a number identifying the current connection to a node; None if it is not ready.
 
         If there is no link to the node yet, this starts connecting.
@@ -574,12 +709,19 @@ class Members:
         return link.epoch if link is not None and link.is_ready else None
 
     def _connect(self, node: str) -> Link | None:
+        """Return a link to the node's address in the map, opening it if needed.
+
+        Return None if the map has no address for the node.
+        """
         router = self.feed.router
         members = router.members if router else ()
-        member = next((m for m in members if m.id == node), None)
+        member = next((member for member in members if member.id == node), None)
         if member is None or not member.address:
             return None
-        link = self.links.get(member.address) or self._open(member.address)
+
+        link = self.links.get(member.address)
+        if link is None:
+            link = self._open(member.address)
         link.expect(node)
         self.by_node[node] = link
         return link
@@ -602,43 +744,62 @@ class Members:
         return any(link.pulse.phase is not Phase.IDLE for link in self.links.values())
 
     def is_any_slow(self, now: float) -> bool:
+        """Return whether any link has a long round trip, or is busy with large messages."""
         return any(link.path.slack_s or link.pulse.is_loaded(now) for link in self.links.values())
 
-    def pace(self, attempt: Attempt) -> Pace:
+    def measure_pace(self, attempt: Attempt) -> Pace:
         """Summarize the progress and the latency of the links that a call needs.
 
         If the call is waiting for a connection, every handshake counts as progress, because it is
         not known beforehand which member answers at a seed.
         """
-        router = self.feed.router
+        # None stands for a node to which there is no link yet.
+        needed: list[Link | None]
         subcalls = attempt.subcalls
-        if router is None or isinstance(attempt.operation, MapOp) or not subcalls:
-            needed: list[Link | None] = [None, *self]
+        if self.feed.router is None or isinstance(attempt.operation, MapOp) or not subcalls:
+            needed = [None, *self]
         else:
-            needed = list(self._needed(attempt).values())
-        ready = [link for link in needed if link is not None and link.is_ready]
-        awaited = [link for link in self if not link.is_ready] if len(ready) < len(needed) else []
-        times = [link.pulse.shaken_at for link in (*ready, *awaited)]
-        quiet = [link.pulse.quiet_at for link in ready]
-        if all(sub.restarts <= MAX_RESTARTS and sub.tries <= MAX_SLOW_TRIES for sub in subcalls):
-            times += [link.pulse.progress_at for link in ready]
+            needed = list(self._needed_links(attempt).values())
+
+        ready_links = [link for link in needed if link is not None and link.is_ready]
+        relevant_links = list(ready_links)
+        if len(ready_links) < len(needed):
+            relevant_links += [link for link in self if not link.is_ready]
+
+        progress_times = [link.pulse.shaken_at for link in relevant_links]  # of handshakes
+        quiet_times = [link.pulse.quiet_at for link in ready_links]
+
+        # Transfers stop counting as progress once the call has had to start over too often.
+        is_within_retry_limits = all(
+            subcall.restarts <= MAX_RESTARTS and subcall.tries <= MAX_SLOW_TRIES
+            for subcall in subcalls
+        )
+        if is_within_retry_limits:
+            progress_times += [link.pulse.progress_at for link in ready_links]
+
         if attempt.operation.patience is Patience.COSTLY:
             # A node that is short of CPU time also answers the greeting on a new connection late.
-            heard = (link.pulse.heard_at for link in needed if link is not None and link.epoch)
-            times += [min(at, attempt.told_at + MAX_STARVED_S) for at in heard]
-        for number, at in (link.pulse.served for link in ready):
-            if number <= attempt.number:  # the queue in front of this call has become shorter
-                times.append(at)
-                quiet.append(at + SILENCE_S + TARGET_S)
+            latest_allowed = attempt.told_at + MAX_STARVED_S
+            for link in needed:
+                if link is not None and link.epoch:
+                    progress_times.append(min(link.pulse.heard_at, latest_allowed))
+
+        # A reply to an earlier call means that the queue in front of this call has become shorter.
+        for link in ready_links:
+            served_call_number, served_at = link.pulse.served
+            if served_call_number <= attempt.number:
+                progress_times.append(served_at)
+                quiet_times.append(served_at + SILENCE_S + TARGET_S)
+
         return Pace(
-            max(times, default=-math.inf),
-            max(quiet, default=-math.inf),
-            max([link.path.slack_s for link in (*ready, *awaited)], default=0.0),
+            progress_at=max(progress_times, default=-math.inf),
+            quiet_at=max(quiet_times, default=-math.inf),
+            slack_s=max([link.path.slack_s for link in relevant_links], default=0.0),
         )
 
     # --- members that a call cannot reach -------------------------------------------------------
 
-    def refusal(self, attempt: Attempt) -> TierclusterError | None:
+    def explain_timeout(self, attempt: Attempt) -> TierclusterError | None:
         """Return a more specific error for a call that has timed out, or None.
 
         The error may be a refusal by a member that the call needs, a lost quorum, an unreachable
@@ -646,30 +807,43 @@ class Members:
         """
         if self.feed.router is None:
             return _first_refusal(self) or self._no_map_error()
-        links = self._needed(attempt).values()
-        is_unanswered = any(link is None or not link.is_ready for link in links) or any(
+
+        needed = self._needed_links(attempt).values()
+        links = [link for link in needed if link is not None]
+        error = _first_refusal(links)
+        if error is not None:
+            return error
+
+        is_unconnected = any(link is None or not link.is_ready for link in needed)
+        is_unanswered = any(
             subcall.node is not None and not subcall.polls for subcall in attempt.subcalls
         )
-        error = _first_refusal(filter(None, links)) or (
-            self._no_quorum() if is_unanswered else None
-        )
-        if error is None and (remedies := self._remedies(links)):
-            nodes = ", ".join(link.node for link in links if link is not None and not link.is_up)
-            return DeadlineExceeded(f"could not connect in time to {nodes}{remedies}")
-        return error
+        if is_unconnected or is_unanswered:
+            error = self._no_quorum_error()
+            if error is not None:
+                return error
 
-    def _remedies(self, links: Iterable[Link | None]) -> str:
-        """Return advice for an error message if addresses from the map have never been reached."""
+        advice = self._advice_for_unreached(links)
+        if advice:
+            nodes = ", ".join(link.node for link in links if not link.is_up)
+            return DeadlineExceeded(f"could not connect in time to {nodes}{advice}")
+        return None
+
+    def _advice_for_unreached(self, links: Iterable[Link | None]) -> str:
+        """Return advice to append to an error if addresses from the map have never been reached."""
         seeds = list(self._seeds)
-        unreached = [k.address for k in links if k and not k.epoch and k.address not in seeds]
+        never_connected = [link for link in links if link is not None and not link.epoch]
+        unreached = [link.address for link in never_connected if link.address not in seeds]
         if not unreached:
             return ""
-        where = ", ".join(unreached)
-        if proxy := proxy_of(self._seeds):
-            return f": the proxy at {proxy} has not reached {where}"
-        return f". If {where} cannot be reached from here, {REMEDIES}"
 
-    def _no_quorum(self) -> TierclusterError | None:
+        addresses = ", ".join(unreached)
+        proxy = proxy_of(self._seeds)
+        if proxy:
+            return f": the proxy at {proxy} has not reached {addresses}"
+        return f". If {addresses} cannot be reached from here, {REMEDIES}"
+
+    def _no_quorum_error(self) -> TierclusterError | None:
         """Return a NoQuorum error if a lost quorum prevents the failover of a silent member."""
         link = self._without_quorum
         router = self.feed.router
@@ -677,18 +851,22 @@ class Members:
             return None
         return lost_quorum_error(link.node, router.tier_map)
 
-    def absent(self, attempt: Attempt) -> list[str]:
+    def disconnected_members(self, attempt: Attempt) -> list[str]:
         """Return the members that the call needs if all of them are disconnected, or else [].
 
         The result is [ANYBODY] if no member at all is connected.
         """
         if not any(link.is_up for link in self.links.values()):
             return [ANYBODY]
-        needed = self._needed(attempt)
-        may_answer = any(link is None or link.is_up for link in needed.values())
-        return [] if may_answer or isinstance(attempt.operation, MapOp) else sorted(needed)
 
-    def _needed(self, attempt: Attempt) -> dict[str, Link | None]:
+        links_by_node = self._needed_links(attempt)
+        may_any_answer = any(link is None or link.is_up for link in links_by_node.values())
+        if may_any_answer or isinstance(attempt.operation, MapOp):  # Any member can send the map.
+            return []
+        return sorted(links_by_node)
+
+    def _needed_links(self, attempt: Attempt) -> dict[str, Link | None]:
+        """Return the link to each node that the call needs, or None for a node without a link."""
         router = self.feed.router
         if router is None:
             return {}
@@ -700,10 +878,15 @@ class Members:
 
         If all addresses tried so far have failed but others remain, this connects to more.
         """
-        if since < self._trusted_at or not all(_has_failed(k, since) for k in self.links.values()):
+        if (
+            since < self._failures_count_from
+        ):  # The failures may be due to keys that we have replaced.
+            return False
+        if not all(_has_failed(link, since) for link in self.links.values()):
             return False
         if all(address in self.links for address in self._addresses()):
             return True
+
         self.open_more()
         return False
 
@@ -717,30 +900,44 @@ class Members:
             return False
         return any(link.refusal is None for link in self)
 
-    def unreachable_error(self, absent: list[str]) -> TierclusterError:
-        """Build the error for a call that gives up on these disconnected members."""
-        if absent != [ANYBODY]:
-            text = f"no connection to {', '.join(absent)}, which the map says is up"
-            remedies = self._remedies(map(self.by_node.get, absent))
-            return self._no_quorum() or Unavailable(text + remedies)
-        if objecting := next((link for link in self if link.objection), None):
-            text = f"the node at {objecting.address} responds, but {objecting.objection}"
-            if self._is_all_loopback():
-                text += ". If that is a tunnel, nothing may be listening at its far end"
-            return _first_refusal(self) or Unavailable(text)
-        where = ", ".join(self.links)
-        return _first_refusal(self) or Unavailable(f"no member reachable at {where}{self._hint()}")
+    def unreachable_error(self, nodes: list[str]) -> TierclusterError:
+        """Build the error for a call that gives up on these disconnected members.
 
-    def _hint(self) -> str:
+        ``nodes`` is [ANYBODY] if no member at all is connected.
+        """
+        if nodes != [ANYBODY]:
+            text = f"no connection to {', '.join(nodes)}, which the map says is up"
+            text += self._advice_for_unreached(self.by_node.get(node) for node in nodes)
+            return self._no_quorum_error() or Unavailable(text)
+
+        refusal = _first_refusal(self)
+        if refusal is not None:
+            return refusal
+
+        for link in self:
+            if link.objection:
+                text = f"the node at {link.address} responds, but {link.objection}"
+                if self._is_all_loopback():
+                    text += ". If that is a tunnel, nothing may be listening at its far end"
+                return Unavailable(text)
+
+        addresses = ", ".join(self.links)
+        return Unavailable(f"no member reachable at {addresses}{self._advice_for_no_answer()}")
+
+    def _advice_for_no_answer(self) -> str:
         """Return advice to append to the error message when no address answers."""
-        if proxy := proxy_of(self._seeds):
-            errors = (link.forwarder.error for link in self if link.forwarder)
-            return f" through the proxy at {proxy}: {max(errors, default='') or 'it hangs up'}"
-        hint = " (list several addresses, in case one node is down)"
-        hint = hint if self._has_only_one_address() else ""
+        proxy = proxy_of(self._seeds)
+        if proxy:
+            errors = [link.forwarder.error for link in self if link.forwarder]
+            problem = max(errors, default="") or "it hangs up"
+            return f" through the proxy at {proxy}: {problem}"
+
+        advice = ""
+        if self._has_only_one_address():
+            advice += " (list several addresses, in case one node is down)"
         if self.feed.router is None and not self._is_all_loopback():
-            hint += f". If the nodes are in another network, {REMEDIES}"
-        return hint
+            advice += f". If the nodes are in another network, {REMEDIES}"
+        return advice
 
     def _is_all_loopback(self) -> bool:
         return all(is_loopback(address.rpartition(":")[0].strip("[]")) for address in self.links)
@@ -750,17 +947,21 @@ class Members:
         return self.feed.router is None and len(self._addresses()) == 1
 
     def _no_map_error(self) -> TierclusterError:
+        """Build the error for a call that has timed out before any node sent a tier map."""
         answering = [link.address for link in self if link.is_ready]
         if answering:
             return DeadlineExceeded(
                 f"reached {', '.join(answering)}, but the cluster has not formed yet: if this "
                 "persists, a node's log says what it is waiting for"
             )
-        return DeadlineExceeded(
+
+        text = (
             f"no response in time from {', '.join(self.links)}: the node may be busy or "
             "unreachable, or this may be its HTTP port instead of its client port"
-            + ("" if self._is_all_loopback() else f". If it is in another network, {REMEDIES}")
         )
+        if not self._is_all_loopback():
+            text += f". If it is in another network, {REMEDIES}"
+        return DeadlineExceeded(text)
 
 
 def _ignore(link: Link) -> None:
@@ -769,34 +970,40 @@ def _ignore(link: Link) -> None:
 
 def _read_map(data: bytes) -> TierMap:
     try:
-        return _decoded(data)
+        return _decode_map_cached(data)
     except ValueError as error:
         raise ProtocolError(f"cannot decode the tier map: {error}") from None
 
 
-def _is_other_history(welcome: Welcome, theirs: TierMap, ours: TierMap) -> bool:
+def _is_other_history(welcome: Welcome, their_map: TierMap, our_map: TierMap) -> bool:
     """Return whether a node's map is of another cluster, or of ours reset to an earlier state.
 
-    ``welcome`` is the node's answer to our greeting, and ``theirs`` is the map in that answer.
+    ``welcome`` is the node's answer to our greeting, and ``their_map`` is the map in that answer.
     """
-    if not theirs.cluster or theirs.identity != ours.identity:
-        return bool(theirs.cluster)
+    if not their_map.cluster:  # The node has no map yet.
+        return False
+    if their_map.identity != our_map.identity:
+        return True
+
     # A lower version alone only means that the member lags, or is still reading its log. But a
     # process that our map does not know can have joined only in a later version than ours.
-    joined = theirs.member(welcome.node)
-    known = ours.member(welcome.node)
-    has_joined = joined is not None and joined.incarnation == welcome.incarnation
-    is_new = known is None or known.process != process_of(welcome.incarnation)
-    return has_joined and is_new and theirs.version <= ours.version
+    their_record = their_map.member(welcome.node)
+    our_record = our_map.member(welcome.node)
+    has_joined = their_record is not None and their_record.incarnation == welcome.incarnation
+    is_new_to_us = our_record is None or our_record.process != process_of(welcome.incarnation)
+    return has_joined and is_new_to_us and their_map.version <= our_map.version
 
 
-def _conflict_among(offers: dict[Link, TierMap]) -> TierclusterError | None:
-    clusters = defaultdict[tuple[str, str], list[str]](list)
-    for link, tier_map in offers.items():
-        clusters[tier_map.identity].append(link.address)
-    if len(clusters) < 2:
+def _conflict_among(maps_by_link: dict[Link, TierMap]) -> TierclusterError | None:
+    """Return an error if the maps belong to more than one cluster, and otherwise None."""
+    addresses_by_cluster = defaultdict[tuple[str, str], list[str]](list)
+    for link, tier_map in maps_by_link.items():
+        addresses_by_cluster[tier_map.identity].append(link.address)
+    if len(addresses_by_cluster) < 2:
         return None
-    parties = " and ".join(sorted(",".join(sorted(addresses)) for addresses in clusters.values()))
+
+    address_lists = [",".join(sorted(addresses)) for addresses in addresses_by_cluster.values()]
+    parties = " and ".join(sorted(address_lists))
     return DifferentClusters(
         f"the addresses {parties} belong to different clusters: list the nodes of only one. If a "
         "node has lost its data and started a cluster of its own, empty its --data and start it "
@@ -804,13 +1011,21 @@ def _conflict_among(offers: dict[Link, TierMap]) -> TierclusterError | None:
     )
 
 
-def _spread(members: list[Member]) -> list[Member]:
+def _interleave_by_location(members: list[Member]) -> list[Member]:
     """Order the members so that zones and hosts alternate, because neighbours fail together."""
-    for level in attrgetter("machine"), attrgetter("domain"):
-        turns = defaultdict[str, Iterator[int]](count)
-        turn_of = {member.id: next(turns[level(member)]) for member in members}
-        members = sorted(members, key=lambda member: turn_of[member.id])
-    return members
+    members = _interleave(members, group_of=attrgetter("machine"))
+    return _interleave(members, group_of=attrgetter("domain"))
+
+
+def _interleave(members: list[Member], group_of: Callable[[Member], str]) -> list[Member]:
+    """Return the first member of each group, then the second member of each group, and so on."""
+    group_sizes = Counter[str]()
+    rank_in_group = {}
+    for member in members:
+        group = group_of(member)
+        rank_in_group[member.id] = group_sizes[group]
+        group_sizes[group] += 1
+    return sorted(members, key=lambda member: rank_in_group[member.id])
 
 
 def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
@@ -818,6 +1033,7 @@ def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
 
 
 def _is_silent(link: Link, now: float) -> bool:
+    """Return whether a reply on this link is overdue."""
     return bool(link.silent_since) and now - link.silent_since > SILENCE_S + link.path.slack_s
 
 
@@ -848,18 +1064,20 @@ class MapFeed:
         """
         if self.router is not None and version <= self.router.version:
             return True
+
         try:
-            if update.base == 0:
+            is_snapshot = update.base == 0
+            if is_snapshot:
                 return self.use(decode_map(update.data))
+
+            # A delta applies only to the exact map from which it was made.
             delta = decode_delta(update.data)
             if self.router is None or (delta.cluster, delta.founded) != self.cluster:
                 return False
-            if (delta.base_version, delta.base_digest) != (
-                self.version,
-                self.router.tier_map.digest,
-            ):
+            current_map = self.router.tier_map
+            if delta.base_version != self.version or delta.base_digest != current_map.digest:
                 return False
-            return self.use(patch(self.router.tier_map, delta))
+            return self.use(patch(current_map, delta))
         except ValueError as error:
             raise ProtocolError(f"cannot decode the tier map: {error}") from None
 
@@ -873,12 +1091,14 @@ class MapFeed:
         """
         if not tier_map.members:
             return False
-        known = self.router
-        if known is not None and not another_cluster:
-            if tier_map.identity != known.tier_map.identity:
+
+        current = self.router
+        if current is not None and not another_cluster:
+            if tier_map.identity != current.tier_map.identity:
                 return False
-            if tier_map.version <= known.version:
+            if tier_map.version <= current.version:
                 return True
+
         self.router = Router(tier_map)
         self.version = tier_map.version
         self.cluster = tier_map.identity
@@ -898,7 +1118,7 @@ class Outages:
 
     Threads share it without a lock, as each step is atomic. ``current`` is empty while all is well.
 
-        answers --a call waited for it in vain--> suspected --still so after NODE_TIMEOUT_S--> away
+        answers --a call could not reach it-----> suspected --still so after NODE_TIMEOUT_S--> away
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
@@ -910,28 +1130,31 @@ class Outages:
     def __init__(self) -> None:
         self.current: dict[str, _Outage] = {}
 
-    def note(self, who: str, now: float) -> None:
-        """Record that a call could not reach the member ``who``, and schedule the next probe."""
-        outage = self.current.setdefault(who, _Outage(now))
+    def note(self, node: str, now: float) -> None:
+        """Record that a call could not reach the member ``node``, and schedule the next probe."""
+        outage = self.current.setdefault(node, _Outage(now))
         outage.probe_at = now + PROBE_EVERY_S
         outage.prober = 0
 
-    def end(self, who: str) -> None:
-        self.current.pop(who, None)
+    def end(self, node: str) -> None:
+        self.current.pop(node, None)
 
-    def should_fail_fast(self, who: str, call: int, began: float, now: float) -> bool:
-        """Return whether a call should fail at once, because ``who`` is known to be unreachable.
+    def should_fail_fast(self, node: str, call: int, began: float, now: float) -> bool:
+        """Return whether a call should fail at once, because ``node`` is known to be unreachable.
 
         Now and then one call, identified by the number ``call``, may wait briefly as a probe.
         """
-        outage = self.current.get(who)
-        timeout_s = 0.0 if who == ANYBODY else NODE_TIMEOUT_S
+        outage = self.current.get(node)
+        timeout_s = 0.0 if node == ANYBODY else NODE_TIMEOUT_S
         if outage is None or began < outage.began + timeout_s:
             return False
-        if outage.prober == call:
+
+        if outage.prober == call:  # This call is the probe, and may wait for PROBE_S.
             return now >= began + PROBE_S
         if now < outage.probe_at:
             return True
+
+        # The next probe is due, so let this call be the probe.
         outage.prober = call
         outage.probe_at = now + PROBE_S + PROBE_EVERY_S
         return False

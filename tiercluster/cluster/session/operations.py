@@ -1,4 +1,7 @@
-"""Operations as requests and replies, and the operations that only a cluster has.
+"""Turns a client's operations into request messages, and stores the replies' results in them.
+
+A *subset* is a tuple of indices into an operation's keys. The module also defines the operations
+that only a cluster has.
 
 `build_request` makes the request for any subset of an operation's keys, and `read_reply` reads the
 reply for that subset. `Attempt` decides which node gets which subset, and when.
@@ -6,7 +9,7 @@ reply for that subset. `Attempt` decides which node gets which subset, and when.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
@@ -112,17 +115,22 @@ def fits_one_message(operation: Operation) -> bool:
 
 def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
     """Split ``subset``, indices of the operation's keys, into groups that each fit one message."""
-    if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
-        for at in range(0, len(subset), MAX_REQUEST_KEYS):
-            yield subset[at : at + MAX_REQUEST_KEYS]
+    if operation.total_size() <= MAX_VALUE_BYTES:  # Only the number of keys matters.
+        for start in range(0, len(subset), MAX_REQUEST_KEYS):
+            yield subset[start : start + MAX_REQUEST_KEYS]
         return
-    start = body = 0
-    for at, size in enumerate(map(operation.size, subset)):
-        if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
-            yield subset[start:at]
-            start = at
-            body = 0
-        body += size
+
+    start = 0
+    body_bytes = 0
+    for position, key_index in enumerate(subset):
+        value_bytes = operation.size(key_index)
+        key_count = position - start
+        is_too_large = key_count > 0 and body_bytes + value_bytes > MAX_VALUE_BYTES
+        if key_count >= MAX_REQUEST_KEYS or is_too_large:
+            yield subset[start:position]
+            start = position
+            body_bytes = 0
+        body_bytes += value_bytes
     yield subset[start:]
 
 
@@ -131,16 +139,19 @@ def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
 
 def _build_get(operation: GetOp, subset: KeyIndices) -> tuple[Fields, bytes]:
     claims = (operation.claim,) if operation.claim else ()
-    keys = picked(operation.keys, subset)
-    # Every read passes here, and keyword arguments would slow it down.
+    keys = select_items(operation.keys, subset)
+    # Hot path: every read passes here, and keyword arguments would slow it down.
     return Get(keys, operation.meta, False, claims, operation.inline_bytes), b""  # noqa: FBT003
 
 
 def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    """Store the values of a GET reply, and return the indices of the keys to request again."""
     fields = reply.fields
     assert type(fields) is Values
     if fields.claimed:
         operation.claimed = fields.claimed[0]
+
+    # Hot path: a plain hit or miss of a single key needs none of the general handling.
     if len(operation.keys) == len(fields.flags) == 1 and not operation.meta:
         if fields.sizes == (len(reply.body),):
             operation.datas[0] = reply.body
@@ -148,65 +159,102 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
             return ()
         if fields.sizes == (MISS,) and not reply.body:
             return ()
-    n = len(subset)
-    metas = n if operation.meta else 0
-    lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
-    check(lengths == [n, n, metas, metas] and len(fields.found_in) == metas, "sizes of values")
-    datas = cut(reply.body, fields.sizes)
-    is_whole = LEFT_OUT not in fields.sizes
-    if not is_whole:
-        check(max(fields.sizes) > LEFT_OUT, "nothing")
-    if n == len(operation.keys):
-        operation.datas = datas
+
+    is_complete = LEFT_OUT not in fields.sizes
+    _store_values(operation, subset, fields, reply.body, is_complete=is_complete)
+    if is_complete:
+        return ()
+
+    omitted = tuple(i for i, size in zip(subset, fields.sizes, strict=True) if size == LEFT_OUT)
+    if operation.is_short:  # The caller accepts an incomplete answer.
+        operation.left_out.update(select_items(operation.keys, omitted))
+        return ()
+    return omitted
+
+
+def _store_values(
+    operation: GetOp, subset: KeyIndices, fields: Values, body: bytes, *, is_complete: bool
+) -> None:
+    """Validate a GET reply, and copy its values and their metadata into the operation."""
+    key_count = len(subset)
+    meta_count = key_count if operation.meta else 0
+    has_all_values = len(fields.sizes) == len(fields.flags) == key_count
+    has_all_meta = len(fields.versions) == len(fields.ttls) == len(fields.found_in) == meta_count
+    check(has_all_values and has_all_meta, "sizes of values")
+
+    values = split_body(body, fields.sizes)
+    if not is_complete:
+        check(max(fields.sizes) > LEFT_OUT, "nothing")  # At least one key must be answered.
+
+    if key_count == len(operation.keys):
+        operation.datas = values
         operation.flags = bytearray(fields.flags)
     else:
-        for i, data, flag in zip(subset, datas, fields.flags, strict=True):
-            operation.datas[i] = data
-            operation.flags[i] = flag
+        for index, value, flags in zip(subset, values, fields.flags, strict=True):
+            operation.datas[index] = value
+            operation.flags[index] = flags
+
     if operation.meta:
-        columns = datas, fields.flags, fields.versions, fields.ttls, fields.found_in
-        for i, data, flags, version, ttl, found_in in zip(subset, *columns, strict=True):
-            operation.fill(i, data, flags, version, ttl, found_in, operation.answered_by)
-    if is_whole:
-        return ()
-    left = tuple(i for i, size in zip(subset, fields.sizes, strict=True) if size == LEFT_OUT)
-    if not operation.is_short:
-        return left
-    operation.left_out.update(picked(operation.keys, left))
-    return ()
+        for position, index in enumerate(subset):
+            operation.fill(
+                index,
+                values[position],
+                flags=fields.flags[position],
+                version=fields.versions[position],
+                ttl=fields.ttls[position],
+                found_in=fields.found_in[position],
+                node=operation.answered_by,
+            )
 
 
 def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    """Return the fields and the body of a STORE request for the keys in ``subset``."""
     keys = tuple(operation.keys)
-    datas = operation.datas
+    values = operation.datas
     flags = operation.flags
     if len(subset) != len(keys):
-        keys = picked(keys, subset)
-        datas = picked(datas, subset)
-        flags = bytes(picked(flags, subset))
-    expected = (
-        picked(operation.each_expected or (operation.expected,), subset)
-        if operation.mode is _CAS
-        else ()
+        keys = select_items(keys, subset)
+        values = select_items(values, subset)
+        flags = bytes(select_items(flags, subset))
+
+    expected_versions: tuple[int, ...] = ()
+    if operation.mode is _CAS:
+        expected_versions = select_items(operation.each_expected or (operation.expected,), subset)
+
+    ttls = select_items(operation.ttls, subset) if operation.ttls else (operation.ttl,)
+    sizes = tuple(map(len, values))
+    body = values[0] if len(values) == 1 else b"".join(values)
+
+    # The message has one list for each field of the attachments.
+    attachment_columns: Iterable[Any] = ()
+    if operation.attachments:
+        attachment_columns = zip(*select_items(operation.attachments, subset), strict=True)
+
+    # Hot path: every write passes here, and keyword arguments would slow it down.
+    fields = Store(
+        operation.mode,
+        keys,
+        sizes,
+        flags,
+        ttls,
+        expected_versions,
+        operation.is_fill,
+        *attachment_columns,
     )
-    ttls = picked(operation.ttls, subset) if operation.ttls else (operation.ttl,)
-    sizes = tuple(map(len, datas))
-    attached = (
-        zip(*picked(operation.attachments, subset), strict=True) if operation.attachments else ()
-    )
-    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, operation.is_fill, *attached)
-    return fields, datas[0] if len(datas) == 1 else b"".join(datas)
+    return fields, body
 
 
 def _read_store(operation: StoreOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    """Store the versions that a STORE reply reports. No key has to be requested again."""
     assert isinstance(reply.fields, Stored)
     versions = reply.fields.versions
     check(len(versions) == len(subset), "versions stored")
+
     if len(subset) == len(operation.keys):
         operation.versions = list(versions)
-        return ()
-    for i, version in zip(subset, versions, strict=True):
-        operation.versions[i] = version
+    else:
+        for index, version in zip(subset, versions, strict=True):
+            operation.versions[index] = version
     return ()
 
 
@@ -222,36 +270,40 @@ def _read_incr(operation: IncrOp, subset: KeyIndices, reply: Reply) -> KeyIndice
 
 
 def _build_peek(operation: PeekOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    return Peek(picked(operation.keys, subset), operation.with_heads), b""
+    return Peek(select_items(operation.keys, subset), operation.with_heads), b""
 
 
 def _read_peek(operation: PeekOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    """Store the metadata in a PEEK reply. No key has to be requested again."""
     fields = reply.fields
     assert isinstance(fields, Peeked)
-    columns = fields.versions, fields.ttls, fields.flags
-    check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
-    for i, version, ttl, flags in zip(subset, *columns, strict=True):
-        operation.versions[i] = version
-        operation.ttls[i] = ttl
-        operation.flags[i] = flags
+    is_complete = len(fields.versions) == len(fields.ttls) == len(fields.flags) == len(subset)
+    check(is_complete, "versions, TTLs and flags")
+
+    for position, index in enumerate(subset):
+        operation.versions[index] = fields.versions[position]
+        operation.ttls[index] = fields.ttls[position]
+        operation.flags[index] = fields.flags[position]
+
     if operation.with_heads:
         check(len(fields.heads) == len(subset), "heads")
-        for i, head in zip(subset, fields.heads, strict=True):
-            operation.heads[i] = head
-        for i, size_bytes in zip(subset, fields.sizes, strict=False):
-            operation.sizes[i] = size_bytes
+        for index, head in zip(subset, fields.heads, strict=True):
+            operation.heads[index] = head
+        for index, size_bytes in zip(subset, fields.sizes, strict=False):
+            operation.sizes[index] = size_bytes
     return ()
 
 
 def _build_delete(operation: DeleteOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    return Delete(picked(operation.keys, subset), operation.version), b""
+    return Delete(select_items(operation.keys, subset), operation.version), b""
 
 
 def _build_touch(operation: TouchOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    return Touch(picked(operation.keys, subset), operation.ttl), b""
+    return Touch(select_items(operation.keys, subset), operation.ttl), b""
 
 
 def _read_flags(operation: DeleteOp | TouchOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    """Store which keys a DELETE or TOUCH has found. No key has to be requested again."""
     assert isinstance(reply.fields, Flags)
     check(len(reply.fields.found) == len(subset), "flags")
     for i, found in zip(subset, reply.fields.found, strict=True):
@@ -271,6 +323,8 @@ class WireForm(NamedTuple):
 
 
 class _WireForms(dict[type, WireForm]):
+    """The wire form of each operation class. A subclass inherits that of its first base class."""
+
     def __missing__(self, subclass: type) -> WireForm:
         self[subclass] = self[subclass.__bases__[0]]
         return self[subclass]
@@ -360,30 +414,33 @@ class DeletePrefixOp(NodeOp):
         return self.result
 
 
-def picked(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
+def select_items(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
     """Return the items at these indices, which must be distinct and ascending."""
     return tuple(items if len(subset) == len(items) else map(items.__getitem__, subset))
 
 
-def check(good: bool, what: str) -> None:
-    """Raise ProtocolError unless ``good``."""
-    if not good:
+def check(condition: bool, what: str) -> None:
+    """Raise ProtocolError unless ``condition``."""
+    if not condition:
         raise ProtocolError(f"the reply does not match the request: {what}")
 
 
-def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
+def split_body(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
     """Split a reply's body into its values, with None for each key that is absent or unread.
 
     Raises:
         ProtocolError: The sizes do not add up to the body.
     """
-    least = min(sizes, default=0)
-    total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
-    check(least >= LEFT_OUT and total == len(body), "sizes")
-    if least >= 0:
+    # A negative size (MISS or LEFT_OUT) means that the key has no value in the body.
+    smallest_size = min(sizes, default=0)
+    if smallest_size >= 0:
+        check(sum(sizes) == len(body), "sizes")
         return [*values_of(body, sizes)]
-    found = iter(values_of(body, [size for size in sizes if size >= 0]))
-    return [next(found) if size >= 0 else None for size in sizes]
+
+    value_sizes = [size for size in sizes if size >= 0]
+    check(smallest_size >= LEFT_OUT and sum(value_sizes) == len(body), "sizes")
+    values = iter(values_of(body, value_sizes))
+    return [next(values) if size >= 0 else None for size in sizes]
 
 
 def fetch_map(until: float = inf) -> Procedure[Router]:

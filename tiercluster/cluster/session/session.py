@@ -1,10 +1,10 @@
-"""Sessions, which carry out operations, and the pool that lends them to threads.
+"""A client's connections to the cluster (sessions), and the pool that lends them to threads.
 
 A blocking call reads from the top of this file downwards:
 
     Pool.call                 takes an idle session, and gives it back afterwards
       Session.run
-        Session.try_fast_path sends each owner its subset and reads the replies; most calls end here
+        Session.try_fast_path sends each owner its keys and reads the replies; most calls end here
         Session.pump          otherwise: drives an `Attempt`, which retries and reroutes
 
 A session has the links of one thread or event loop (`Members`). `pump` never waits, so a caller may
@@ -67,7 +67,7 @@ from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outage
 from .operations import WIRE_FORMS, KeyIndices, MapOp, build_request, fits_one_message, kind_of
 
 MAX_SESSIONS = 10  # per pool; each session takes five file descriptors per node
-CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
+FULL_CHECK_INTERVAL_S = 0.05  # between checks of all connections while the fast path succeeds
 STEP_S = 0.005  # between checks of all waiting calls, unless something happened
 IDLE_S = 5.0  # after this long without a call, the shared session and its thread end
 LATE_S = 1.0  # how long past its deadline a caller waits for that thread
@@ -75,11 +75,13 @@ LATE_S = 1.0  # how long past its deadline a caller waits for that thread
 _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
 # The limit on large writes that one member has not accepted yet. Other requests queue behind them.
 WINDOW_BYTES = 16 * 2**20
-# The nodes remember a write over a slow link for longer than its deadline: for a failover, and for
-# as long as its body takes at this rate.
+# The nodes remember a write over a slow link beyond its deadline: for KEPT_S, which covers a
+# failover, plus the time that its body takes to arrive at SLOWEST_BYTES_PER_S.
 KEPT_S = 10.0
 SLOWEST_BYTES_PER_S = 64_000
-_ONE: KeyIndices = (0,)
+_ONLY_KEY: KeyIndices = (0,)  # the subset of an operation that has a single key
+_MIN_STEP_INTERVAL_S = 0.0005  # between two timed checks of all waiting calls
+_PIPE_READ_BYTES = 65536
 
 
 class Pool:
@@ -92,8 +94,9 @@ class Pool:
     An exception may end a call anywhere; a session that is not given back is closed with its last
     reference. After a fork the child leaves everything it inherited alone and starts with nothing.
 
-    ``router``: the map that new sessions begin with, because the seeds may be gone by then.
-    ``speeds``: the client's record of how fast the members deliver large values.
+    Attributes:
+        router: The map that new sessions begin with, because the seeds may be gone by then.
+        speeds: The client's record of how fast the members deliver large values.
     """
 
     def __init__(
@@ -109,58 +112,70 @@ class Pool:
         self.keys = keys
         self.is_closed = False
         self._retired = Counts()
-        self._own = _ProcessSessions()
+        self._state = _ProcessSessions()
         # After a fork this also holds the parent's state: the child must neither touch it nor let
         # it be collected.
-        self._owns = {self._own.process: self._own}
+        self._state_by_process = {self._state.process: self._state}
 
     def call(self, operation: Operation, timeout: float) -> None:
-        """Carry out the operation within ``timeout`` seconds; raises its error, if any."""
+        """Carry out the operation within ``timeout`` seconds, and raise its error if it fails."""
         session = self._acquire()
         if isinstance(session, SharedSession):
             session.call(operation, timeout)
             return
+
         try:
             error = session.run(operation, timeout)
-        except BaseException:  # interrupted at an unknown point
+        except BaseException:  # The session was interrupted, so its state is unknown.
             self.discard(session)
             raise
+
         self.release(session)
         if error is not None:
             raise error
 
     def _acquire(self) -> Session | SharedSession:
-        """Return an idle session, a new one, or the shared one, which must not be released.
+        """Return an idle session, or a new one, or the shared one if the pool is full.
+
+        The caller must not release the shared session.
 
         Raises:
             ClientClosed: The pool is closed.
         """
-        own = self._ours()
+        state = self._current_process_state()
         try:
-            return own.idle.pop()
+            return state.idle.pop()
         except IndexError:
             pass
-        if own.sockets.count < MAX_SESSIONS:
-            session = self._make(own)
-            if own.sockets.count <= MAX_SESSIONS:  # else other threads have made theirs meanwhile
+
+        if state.sockets.count < MAX_SESSIONS:
+            session = self._create_session(state)
+            # Check again, because other threads may have created sessions in the meantime.
+            if state.sockets.count <= MAX_SESSIONS:
                 return session
             self.discard(session)
+
         shared = self.shared()
-        return self._make(own) if shared.thread.is_here else shared
+        if shared.thread.is_here:  # The shared session's thread cannot wait for itself.
+            return self._create_session(state)
+        return shared
 
     def release(self, session: Session) -> None:
         """Return a session to the pool."""
-        own = self._ours()
+        state = self._current_process_state()
         self.router = session.feed.router or self.router
-        own.idle.append(session)
+        state.idle.append(session)
         if self.is_closed:
-            self._close_idle(own)
+            self._close_idle(state)
 
-    def _ours(self) -> _ProcessSessions:
-        own = self._own
-        if own.process[0] != os.getpid():
-            own = self._own = self._owns.setdefault(process(), _ProcessSessions())
-        return own
+    def _current_process_state(self) -> _ProcessSessions:
+        """Return the sessions of this process. The child of a fork starts without any."""
+        state = self._state
+        # Hot path: compare only the process id, which is the first item of `process()`.
+        if state.process[0] != os.getpid():
+            state = self._state_by_process.setdefault(process(), _ProcessSessions())
+            self._state = state
+        return state
 
     def wait_for_map(self, version: int, until: float) -> Router | None:
         """Wait until a map newer than ``version`` or the time ``until``; return the newest map."""
@@ -172,51 +187,71 @@ class Pool:
             self.release(session)
 
     def open(self) -> Session:
-        """Take a session for extended use, even beyond MAX_SESSIONS; ClientClosed if closed."""
-        own = self._ours()
+        """Take a session for extended use, even beyond MAX_SESSIONS.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
+        state = self._current_process_state()
         try:
-            return own.idle.pop()
+            return state.idle.pop()
         except IndexError:
-            return self._make(own)
+            return self._create_session(state)
 
     def shared(self) -> SharedSession:
-        """Return this process's shared session, creating it if needed; ClientClosed if closed."""
+        """Return this process's shared session, creating it if needed.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
         if self.is_closed:
             raise ClientClosed("the client is closed")
-        known = self._ours().shared
-        return known.get("ours") or known.setdefault("ours", SharedSession(self))
 
-    def _make(self, own: _ProcessSessions) -> Session:
-        if not self.is_closed:
-            session = own.sockets.session(self.seeds, self.keys, self.router, self.speeds)
-            if not self.is_closed:
-                return session
+        state = self._current_process_state()
+        shared = state.shared.get("ours")
+        if shared is None:
+            # `setdefault` is atomic, so threads that race here all get the same session.
+            shared = state.shared.setdefault("ours", SharedSession(self))
+        return shared
+
+    def _create_session(self, state: _ProcessSessions) -> Session:
+        """Create a session, or raise ClientClosed if the pool is closed."""
+        if self.is_closed:
+            raise ClientClosed("the client is closed")
+
+        session = state.sockets.create_session(self.seeds, self.keys, self.router, self.speeds)
+        if self.is_closed:  # The pool was closed in the meantime.
             self.discard(session)
-        raise ClientClosed("the client is closed")
+            raise ClientClosed("the client is closed")
+        return session
 
     def discard(self, session: Session) -> None:
-        """Close a session whose state is unknown."""
-        own = self._ours()
+        """Close a session, whatever state it is in, and keep its statistics."""
+        state = self._current_process_state()
         session.is_closed = True
         session.members.stop_forwarders()
-        own.sockets.close(session.context)
+        state.sockets.close(session.context)
+
         with fork_lock():
             self._retired = self._retired + session.counts
         if self.is_closed:
-            own.sockets.end()
+            state.sockets.end()
 
     def close(self) -> None:
-        """Close all idle sessions; those in use are closed when they are given back."""
+        """Close all idle sessions. Sessions in use are closed when they are released."""
         self.is_closed = True
-        own = self._own
-        if own.process == process():
-            self._close_idle(own)
-            if (shared := own.shared.pop("ours", None)) is not None:
-                shared.close()
-            own.sockets.end()
+        state = self._state
+        if state.process != process():
+            return  # The sessions were inherited through a fork, and belong to the parent.
+
+        self._close_idle(state)
+        shared = state.shared.pop("ours", None)
+        if shared is not None:
+            shared.close()
+        state.sockets.end()
 
     def sessions(self) -> list[Session]:
-        return self._ours().sockets.sessions()
+        return self._current_process_state().sockets.sessions()
 
     def counts(self) -> Counts:
         return counts_of(self.sessions(), self.retired)
@@ -226,10 +261,11 @@ class Pool:
         """The summed call statistics of all sessions that have been closed."""
         return self._retired
 
-    def _close_idle(self, own: _ProcessSessions) -> None:
+    def _close_idle(self, state: _ProcessSessions) -> None:
+        """Close the sessions that no thread is using."""
         while True:
             try:
-                session = own.idle.popleft()
+                session = state.idle.popleft()
             except IndexError:
                 return
             self.discard(session)
@@ -285,15 +321,17 @@ class Session:
         self._budget = RetryBudget()
         self._outages = outages if outages is not None else Outages()
         self._speeds = speeds or Speeds()
-        self._attempts: dict[int, Attempt] = {}  # by id()
+
+        self._attempts: dict[int, Attempt] = {}  # the calls in progress, by id()
         self._pending: dict[int, tuple[Attempt, Subcall]] = {}  # by request id
-        self._fresh: list[Attempt] = []  # to be stepped by the next pump
+        self._attempts_to_step: list[Attempt] = []  # to be stepped by the next pump
         self._finished: list[Attempt] = []
-        self._chores_at = 0.0  # when all connections must be checked again
+
+        self._full_check_at = 0.0  # when all connections must be checked again
         self._step_at = 0.0  # when all waiting calls must be stepped again
         # The bytes of large writes in flight by node, computed on demand in each step.
-        self._windows: Counter[str | None] | None = None
-        self._small_windows: Counter[str | None] | None = None  # the same for small writes
+        self._large_bytes_by_node: Counter[str | None] | None = None
+        self._small_bytes_by_node: Counter[str | None] | None = None  # the same for small writes
 
     # --- blocking calls ---------------------------------------------------------------------------
 
@@ -305,13 +343,16 @@ class Session:
         now = monotonic()
         if now + timeout < operation.until:
             operation.until = now + timeout
+
+        attempt: Attempt | None
         try:
-            if must_poll():  # the fast path waits in the kernel
-                attempt: Attempt | None = self.begin(operation, now, operation.until)
+            if must_poll():  # The fast path cannot be used, because it blocks in the kernel.
+                attempt = self.begin(operation, now, operation.until)
             else:
                 attempt = self.try_fast_path(operation, now, operation.until, monotonic)
-            if attempt is None:
+            if attempt is None:  # The fast path has completed the call.
                 return None
+
             try:
                 while not attempt.is_done:
                     self.wait()
@@ -349,8 +390,10 @@ class Session:
         unusual (no connection, a newer map, a reply that is late or not OK), return an `Attempt`:
         the retry state machine, which the caller continues with `pump`.
         """
-        if now >= self._chores_at and not self._attempts:
+        if now >= self._full_check_at and not self._attempts:
             self.pump(now)
+
+        # The fast path needs up-to-date routes, an otherwise idle session, and enough time.
         members = self.members
         router = self.feed.router
         if router is None or router is not members.routed or self._attempts:
@@ -358,126 +401,155 @@ class Session:
         subsets = _subsets_by_link(operation, router, members.by_node)
         if not subsets or deadline - now < len(subsets) * _MIN_TIME_S:
             return self.begin(operation, now, deadline)
-        waiting: list[_InFlight] = []
+
+        # Send all requests first, so that the nodes work in parallel.
+        unanswered: list[_FastRequest] = []
         for node, link, subset in subsets:
             members.last_rid = rid = members.last_rid + 1
-            epoch = link.epoch
-            stamp = link.stamp(deadline)
-            way = link.send_request(self._encode(operation, subset, node, rid, stamp))
-            if way is None:
+            link_epoch = link.epoch
+            deadline_ms = link.stamp(deadline)
+            connection = link.send_request(
+                self._encode_first_request(operation, subset, node, rid, deadline_ms)
+            )
+            if connection is None:
                 break
-            waiting.append(_InFlight(way, link, subset, rid, epoch, stamp))
-        unsent = subsets[len(waiting) :]
-        detour = None
-        while waiting and (detour := self._await_reply(waiting[0], operation, clock)) is None:
-            del waiting[0]
-        if detour is None and not unsent:
-            self._count(operation)
+            unanswered.append(_FastRequest(connection, link, subset, rid, link_epoch, deadline_ms))
+        unsent = subsets[len(unanswered) :]
+
+        exit_reason = None
+        while unanswered:
+            exit_reason = self._read_fast_reply(unanswered[0], operation, clock)
+            if exit_reason is not None:
+                break
+            del unanswered[0]
+        if exit_reason is None and not unsent:
+            self._count_call(operation)
             return None
-        left = [subset for _, _, subset in unsent]
-        detour = detour or _Detour()
-        if detour.left:
-            left = [detour.left, *left]
-            waiting = waiting[1:]
-        attempt = self._new_attempt(operation, now, deadline, left)
-        self._leave_fast_path(attempt, router, waiting, detour, clock())
+
+        # Hand the rest of the call to the retry logic.
+        subsets_to_send = [subset for _, _, subset in unsent]
+        if exit_reason is None:
+            exit_reason = _FastPathExit()
+        if exit_reason.omitted_keys:  # The first request was answered, but only in part.
+            subsets_to_send.insert(0, exit_reason.omitted_keys)
+            del unanswered[0]
+        attempt = self._new_attempt(operation, now, deadline, subsets_to_send)
+        self._leave_fast_path(attempt, router, unanswered, exit_reason, clock())
         return attempt
 
-    def _encode(
-        self, operation: Operation, subset: KeyIndices, node: str, rid: int, stamp: int
+    def _encode_first_request(
+        self, operation: Operation, subset: KeyIndices, node: str, rid: int, deadline_ms: int
     ) -> list[bytes]:
+        """Encode the request that the fast path sends to ``node`` for the keys in ``subset``."""
         kind, build, _ = WIRE_FORMS[type(operation)]
-        asked, body = build(operation, subset)
+        fields, body = build(operation, subset)
         if self._speeds.suspects:
-            asked = self._without_files_if_slow(asked, node)
-        # Every request passes here, and keyword arguments would slow it down.
+            fields = self._without_files_if_slow(fields, node)
+
+        # Hot path: every request passes here, and keyword arguments would slow it down.
         return encode_request(
             Request(
                 kind or kind_of(operation),
                 rid,
                 self.feed.version,
-                stamp,
+                deadline_ms,
                 self.client,
-                False,  # noqa: FBT003
-                asked,
+                False,  # noqa: FBT003 - this is not a retry
+                fields,
                 body,
-                (node, self.feed.founded),
+                (node, self.feed.founded),  # the recipient
             )
         )
 
-    def _await_reply(
-        self, request: _InFlight, operation: Operation, clock: Callable[[], float]
-    ) -> _Detour | None:
+    def _read_fast_reply(
+        self, request: _FastRequest, operation: Operation, clock: Callable[[], float]
+    ) -> _FastPathExit | None:
         """Wait briefly for one reply, and store its results in the operation.
 
         Return None on success, and otherwise the reason why the call needs the full retry logic.
         """
-        frames = request.way.frames()
+        frames = request.connection.frames()
         link = request.link
         if frames is None:  # timed out
-            return _Detour()
+            return _FastPathExit()
         try:
             reply = link.decode(frames, clock())
         except WireError as error:
-            return _Detour(invalid=str(error))
-        kind, _, read = WIRE_FORMS[type(operation)]
-        kind = kind or kind_of(operation)
-        if reply.rid != request.rid or reply.status is not OK or reply.kind is not kind:
-            return _Detour(reply)
+            return _FastPathExit(decode_error=str(error))
+
+        fixed_kind, _, read_reply = WIRE_FORMS[type(operation)]
+        expected_kind = fixed_kind or kind_of(operation)
+        if reply.rid != request.rid or reply.status is not OK or reply.kind is not expected_kind:
+            return _FastPathExit(unexpected_reply=reply)
+
         self._note_answer(link, operation)
         try:
-            left = read(operation, request.subset, reply)
+            omitted_keys = read_reply(operation, request.subset, reply)
         except ProtocolError:
             self.counts.bad_answers += 1
-            self._count(operation)
+            self._count_call(operation)
             raise
+
         if reply.map_version > self.feed.version:
-            self._chores_at = 0.0
+            self._full_check_at = 0.0  # Have the next call pick up the newer map.
             self.members.ask_for_map(link)
-        return _Detour(left=left) if left else None
+        if omitted_keys:
+            return _FastPathExit(omitted_keys=omitted_keys)
+        return None
 
     def _leave_fast_path(
         self,
         attempt: Attempt,
         router: Router,
-        waiting: list[_InFlight],
-        detour: _Detour,
+        unanswered: list[_FastRequest],
+        exit_reason: _FastPathExit,
         now: float,
     ) -> None:
         """Hand a call's unanswered requests to the retry state machine ``attempt``.
 
-        ``detour`` says what went wrong while waiting for the first of them.
+        ``exit_reason`` says what went wrong while waiting for the reply to the first request.
         """
-        for request in waiting:
+        for request in unanswered:
             link = request.link
-            sent = Sent(link.node, request.rid, request.link_epoch, request.stamp)
-            subcall = attempt.resume(request.subset, router.tier_map.member(link.node), sent, now)
+            member = router.tier_map.member(link.node)
+            sent = Sent(link.node, request.rid, request.link_epoch, request.deadline_ms)
+            subcall = attempt.resume(request.subset, member, sent, now)
             self._expect_reply(link, attempt, subcall, now)
-        self._add(attempt)
-        if detour.reply is not None:
-            # The member has replied; a link that seems silent is never asked for the map.
-            waiting[0].link.silent_since = 0.0
-            self._dispatch(waiting[0].link, detour.reply, now)
-        if detour.invalid:
-            self._bad_answer(waiting[0].link, detour.invalid)
+        self._register(attempt)
+
+        if exit_reason.unexpected_reply is not None:
+            link = unanswered[0].link
+            # The member did reply. A link that seems silent would never be asked for the map.
+            link.silent_since = 0.0
+            self._dispatch(link, exit_reason.unexpected_reply, now)
+        if exit_reason.decode_error:
+            self._handle_invalid_reply(unanswered[0].link, exit_reason.decode_error)
+
         self._first_pump(attempt, now)
 
     # --- what both paths share --------------------------------------------------------------------
 
-    def _without_files_if_slow(self, asked: Fields, node: str) -> Fields:
-        """Ask a slow owner only for the manifests of large values, to read them from a replica."""
+    def _without_files_if_slow(self, fields: Fields, node: str) -> Fields:
+        """Change a read so that a slow node does not include large values in its reply.
+
+        The node then returns only their manifests, and the contents can be read from a replica.
+        """
         router = self.feed.router
-        if not isinstance(asked, Get) or router is None or router.tier_map.copies == 1:
-            return asked
-        others = (member.id for member in router.members if member.id != node)
-        is_slow = self._speeds.is_avoided(node, others, monotonic())
-        return replace(asked, inline_bytes=0) if is_slow else asked
+        if not isinstance(fields, Get) or router is None or router.tier_map.copies == 1:
+            return fields
+
+        other_nodes = (member.id for member in router.members if member.id != node)
+        if self._speeds.is_avoided(node, other_nodes, monotonic()):
+            return replace(fields, inline_bytes=0)
+        return fields
 
     def _expect_reply(self, link: Link, attempt: Attempt, subcall: Subcall, now: float) -> None:
+        """Register a sent request, so that its reply is passed to the right call."""
         link.silent_since = link.silent_since or now
         self._pending[subcall.rid] = (attempt, subcall)
 
     def _note_answer(self, link: Link, operation: Operation) -> None:
+        """Record in the operation which node has answered, and end that node's outage."""
         operation.answered_by = link.node
         operation.router = self.feed.router
         operation.path = link.path
@@ -486,9 +558,10 @@ class Session:
             self._outages.end(ANYBODY)
             self._outages.end(link.node)
 
-    def _count(self, operation: Operation) -> None:
+    def _count_call(self, operation: Operation) -> None:
+        """Add a finished operation to the session's statistics."""
         counts = self.counts
-        (hits, misses) = operation.hits_and_misses()
+        hits, misses = operation.hits_and_misses()
         counts.calls += operation.calls
         counts.hits += hits
         counts.misses += misses
@@ -498,24 +571,36 @@ class Session:
     def begin(
         self, operation: Operation, now: float, deadline: float, *, pumps: bool = True
     ) -> Attempt:
-        """Start a call and, if ``pumps``, send what can be sent now. End it with `end`."""
+        """Start a call, and return its state machine, which the caller must pass to `end` later.
+
+        If ``pumps`` is set, the requests are sent now where possible, instead of by the next pump.
+        """
         attempt = self._new_attempt(operation, now, deadline)
         if self.feed.router is None:
             self.members.limit_seed_wait(now, deadline)
         if isinstance(operation, MapOp):
             self._begin_map_call(attempt, operation, now)
+
         if not attempt.is_done:
-            self._add(attempt)
+            self._register(attempt)
             if pumps:
                 self._first_pump(attempt, now)
         return attempt
 
     def _begin_map_call(self, attempt: Attempt, operation: MapOp, now: float) -> None:
+        """Start a call that asks for the tier map.
+
+        If the call names a key whose owner is connected, the map that we have is good enough.
+        """
         key = operation.unless_owner_of
-        owner = self.feed.router.owner_of(key) if key and self.feed.router else None
-        if (link := self.members.by_node.get(owner or "")) and link.is_up:
+        router = self.feed.router
+        owner = router.owner_of(key) if key and router else None
+        link = self.members.by_node.get(owner or "")
+
+        if link is not None and link.is_up:
             self._complete_map_call(attempt, link)
         else:
+            # The reply to the next renewal of the subscription will complete the call.
             operation.asked_after = self.members.last_rid
             self.members.renew_by(now)
 
@@ -526,15 +611,23 @@ class Session:
         deadline: float,
         subsets: list[KeyIndices] | None = None,
     ) -> Attempt:
+        """Create the retry state machine for a call; ``subsets`` defaults to all of its keys."""
         return Attempt(
-            operation, began, deadline, chance.random, subsets, self._budget, self.counts.calls
+            operation,
+            began,
+            deadline,
+            jitter=chance.random,
+            subsets=subsets,
+            budget=self._budget,
+            calls=self.counts.calls,
         )
 
-    def _add(self, attempt: Attempt) -> None:
+    def _register(self, attempt: Attempt) -> None:
         self._attempts[id(attempt)] = attempt
-        self._fresh.append(attempt)
+        self._attempts_to_step.append(attempt)
 
     def _first_pump(self, attempt: Attempt, now: float) -> None:
+        """Send a new call's requests. If that raises, end the call, as the caller never gets it."""
         try:
             self.pump(now)
         except BaseException:
@@ -550,14 +643,14 @@ class Session:
         return finished
 
     def end(self, attempt: Attempt) -> None:
-        """Forget a call; answers that still come count as late."""
+        """Forget a call, and add it to the statistics. Replies that still arrive count as late."""
         self._attempts.pop(id(attempt), None)
         for rid in attempt.rids:
             self._pending.pop(rid, None)
         self.counts.retries += attempt.retries
         self.counts.retries_denied = self._budget.denied
         self.counts.rerouted += attempt.rerouted
-        self._count(attempt.operation)
+        self._count_call(attempt.operation)
 
     @property
     def is_idle(self) -> bool:
@@ -571,11 +664,11 @@ class Session:
 
         Args:
             now: The monotonic time.
-            only_directly: Nothing has arrived over ZeroMQ, so check its sockets only every
-                CHORES_S.
+            only_directly: Nothing has arrived over ZeroMQ, so read only the direct TCP
+                connections, unless the periodic check of all sockets is due.
         """
         members = self.members
-        if only_directly and now < self._chores_at:
+        if only_directly and now < self._full_check_at:
             for link in members:
                 self._receive(link, now, only_directly=True)
                 members.maintain_direct(link, now)
@@ -587,9 +680,10 @@ class Session:
                 members.maintain(link, now)
                 self._receive(link, now)
                 members.maintain_direct(link, now)
-            members.keep_subscription(now, self._awaits_map)
+            members.keep_subscription(now, self._is_call_waiting_for_map)
             self._step(now)
-            self._chores_at = now + CHORES_S
+            self._full_check_at = now + FULL_CHECK_INTERVAL_S
+
         members.watch_directs(now)
 
     def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
@@ -603,57 +697,69 @@ class Session:
 
     def wake_at(self) -> float:
         """Return when retries, timeouts or renewals are next due, even if no message arrives."""
-        return min(self._step_at, self.members.due)
+        return min(self._step_at, self.members.next_timer_at)
 
-    def _awaits_map(self) -> bool:
-        return any(isinstance(a.operation, MapOp) for a in self._attempts.values())
+    def _is_call_waiting_for_map(self) -> bool:
+        return any(isinstance(attempt.operation, MapOp) for attempt in self._attempts.values())
 
     # --- the pump: what has arrived ---------------------------------------------------------------
 
     def _receive(self, link: Link, now: float, *, only_directly: bool = False) -> None:
+        """Read and handle all messages that have arrived on a link."""
         while True:
             try:
                 reply = link.receive(now, only_directly=only_directly)
             except WireError as error:
-                self._bad_answer(link, str(error))
+                self._handle_invalid_reply(link, str(error))
                 continue
             if reply is None:
                 return
             self._dispatch(link, reply, now)
 
     def _dispatch(self, link: Link, reply: Reply, now: float) -> None:
+        """Pass a received message to whoever waits for it, and compare the sender's map version."""
         pending = self._pending.get(reply.rid)
-        if pending is not None and reply.kind is not kind_of(pending[0].operation):
-            self._bad_answer(link, f"a {reply.kind.name} reply does not match the request")
-            return
         is_final = reply.status is not Status.WAITING
-        if is_final:
-            self._pending.pop(reply.rid, None)
-        if pending is not None and pending[1].rid == reply.rid and is_final:
-            self._handle_answer(link, reply, *pending, now)
-        elif pending is not None and pending[1].rid == reply.rid:
-            pending[0].note_reply(pending[1], reply, now)
-        elif reply.rid == 0:
+        is_awaited = False
+        if pending is not None:
+            attempt, subcall = pending
+            if reply.kind is not kind_of(attempt.operation):
+                self._handle_invalid_reply(
+                    link, f"a {reply.kind.name} reply does not match the request"
+                )
+                return
+            if is_final:
+                self._pending.pop(reply.rid, None)
+            is_awaited = subcall.rid == reply.rid  # Otherwise the call has given up this request.
+
+        if is_awaited and is_final:
+            self._handle_answer(link, reply, attempt, subcall, now)
+        elif is_awaited:
+            attempt.note_reply(subcall, reply, now)
+        elif reply.rid == 0:  # The node has sent this message without being asked.
             self._handle_push(link, reply)
             self.members.note_quorum(link, reply, now)
-        elif self.members.pop_own(reply.rid, now, self._waited_since(now)):
+        elif self.members.pop_internal_request(reply.rid, now, self._oldest_call_began_at(now)):
             self._apply_map(link, reply)
             self._complete_map_calls(link, reply.rid)
             self.members.note_quorum(link, reply, now)
         else:
             self.counts.late_answers += 1
+
         if reply.map_version > self.feed.version:
             self.members.ask_for_map(link)
         elif reply.map_version < self.feed.version:
             self.members.note_behind(link, now)
 
-    def _waited_since(self, now: float) -> float:
+    def _oldest_call_began_at(self, now: float) -> float:
         """Return when the oldest waiting call began. Since then, replies were read promptly."""
         return next((attempt.began for attempt in self._attempts.values()), now)
 
     def _handle_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
     ) -> None:
+        """Handle the final reply to one request of a call."""
+        # A refusal may show that our map, or our estimate of the node's clock, is out of date.
         if reply.status is Status.STALE_MAP:
             self.counts.stale_maps += 1
             self._apply_map(link, reply)
@@ -661,65 +767,80 @@ class Session:
             link.offset_ms = reply.clock_ms - now * 1000
         elif reply.status in TRY_AGAIN:
             self.members.ask_others_for_map(link, now)
+
+        # Update what we know about the speed of the link.
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
-        elif now > subcall.sent_at + TARGET_S and self._is_of_burst(attempt, subcall):
+        elif now > subcall.sent_at + TARGET_S and self._is_part_of_burst(attempt, subcall):
             link.pulse.progressed(now)
-        if link.path.slack_s or link.pulse.loaded_at > attempt.began:
+        if link.path.slack_s or link.pulse.loaded_at > attempt.began:  # distant, or busy
             self._note_slow_answer(link, reply, attempt, subcall, now)
         if isinstance(attempt.operation, GetOp) and reply.status is OK:
-            self._time_read(link, reply, attempt.operation, subcall)
+            self._record_read_time(link, reply, attempt.operation, subcall)
+
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
-        self._fresh.append(attempt)
+        self._attempts_to_step.append(attempt)
 
-    def _time_read(self, link: Link, reply: Reply, read: GetOp, subcall: Subcall) -> None:
+    def _record_read_time(self, link: Link, reply: Reply, read: GetOp, subcall: Subcall) -> None:
         """Record how long a member took to answer a read, and its speed if the values are large."""
         now = monotonic()
         took_s = now - subcall.sent_at
-        if len(reply.body) >= MIN_BYTES * len(subcall.subset):
+        has_large_values = len(reply.body) >= MIN_BYTES * len(subcall.subset)
+        if has_large_values:
             measurement = Measurement(len(reply.body), took_s, link.path.is_far)
             self._speeds.note(link.node, measurement, now)
         else:
             read.answer_times[link.node] = took_s
 
-    def _is_of_burst(self, attempt: Attempt, subcall: Subcall) -> bool:
-        """Return whether this is one of many small writes, which fill a link as a long one does.
+    def _is_part_of_burst(self, attempt: Attempt, subcall: Subcall) -> bool:
+        """Return whether this is one of many small writes that together fill the link.
 
-        A node reports the arrival only of long messages, so here the answers show the progress.
+        A node reports progress only while it receives a large message. During a burst of small
+        writes, their replies are the only sign of progress.
         """
-        is_small = _small_bytes(attempt.operation, subcall.subset) > 0
+        is_small = _small_write_bytes(attempt.operation, subcall.subset) > 0
         return is_small and self._unanswered_small_bytes()[subcall.node] >= LARGE_BYTES
 
     def _unanswered_small_bytes(self) -> Counter[str | None]:
-        """Return the size of the small writes on their way to each node, counted once a step."""
-        if self._small_windows is None:
-            self._small_windows = Counter()
+        """Return the bytes of small writes in flight, by node. Cached until the next `_step`."""
+        if self._small_bytes_by_node is None:
+            self._small_bytes_by_node = Counter()
             for attempt, sent in self._pending.values():
-                self._small_windows[sent.node] += _small_bytes(attempt.operation, sent.subset)
-        return self._small_windows
+                self._small_bytes_by_node[sent.node] += _small_write_bytes(
+                    attempt.operation, sent.subset
+                )
+        return self._small_bytes_by_node
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        # A retry may have been sent without its body.
+        """Measure the link's speed by an answered large write, and let waiting writes proceed."""
+        # A retry may have been sent without its body, so only a first try shows the speed.
         if subcall.tries == 1 and not subcall.is_asking:
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
-        self.members.has_changed = True  # there is room in the window
+        self.members.has_changed = True  # There is room in the window again.
 
     def _note_slow_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
     ) -> None:
+        """Update the round-trip time and congestion window of a slow link after a reply."""
         took_s = monotonic() - subcall.sent_at
         round_trip_s = link.round_trip.smoothed_s
         if not subcall.repeats and 0 < took_s < round_trip_s / 2:
-            link.measure(took_s)  # a pause of this process has made the member seem far
-        if size_bytes := _small_bytes(attempt.operation, subcall.subset):
-            link.window.note_answer(size_bytes, now - subcall.sent_at - round_trip_s)
+            # The estimate is far too high: a pause of this process made the member seem distant.
+            link.measure(took_s)
+
+        size_bytes = _small_write_bytes(attempt.operation, subcall.subset)
+        if size_bytes:
+            queueing_delay_s = now - subcall.sent_at - round_trip_s
+            link.window.note_answer(size_bytes, queueing_delay_s)
+
         if reply.status is OK:
             link.pulse.served = attempt.number, now
 
     def _handle_push(self, link: Link, reply: Reply) -> None:
+        """Handle a message that answers no request: a complaint about a message, or a new map."""
         if isinstance(reply.fields, Refusal):
-            self._bad_answer(link, reply.fields.text)
+            self._handle_invalid_reply(link, reply.fields.text)
         elif reply.kind is Kind.MAP_PUSH:
             self._apply_map(link, reply)
 
@@ -727,7 +848,7 @@ class Session:
         try:
             self.members.apply_map(link, reply)
         except ProtocolError as error:
-            self._bad_answer(link, str(error))
+            self._handle_invalid_reply(link, str(error))
 
     def _complete_map_calls(self, link: Link, rid: int) -> None:
         """Complete the calls that wait for a fresh tier map, as request ``rid`` is answered.
@@ -748,8 +869,8 @@ class Session:
         attempt.operation.path = link.path
         attempt.succeed()
 
-    def _bad_answer(self, link: Link, text: str) -> None:
-        """Fail all calls waiting for this member: its unreadable answer may belong to any."""
+    def _handle_invalid_reply(self, link: Link, text: str) -> None:
+        """Fail all calls that wait for this member, since the invalid reply may belong to any."""
         self.counts.bad_answers += 1
         link.refusal = ProtocolError(
             f"this client cannot read a message from {link.address}: {text}"
@@ -769,59 +890,82 @@ class Session:
             attempts = list(self._attempts.values())
             self._step_at = now + RENEW_S
         else:
-            attempts = [a for a in self._fresh if id(a) in self._attempts]
-        self._fresh.clear()
-        self._windows = self._small_windows = None
-        is_slow = bool(attempts) and self.members.is_any_slow(now)
+            attempts = [
+                attempt for attempt in self._attempts_to_step if id(attempt) in self._attempts
+            ]
+        self._attempts_to_step.clear()
+
+        # The bytes in flight are counted again when they are next needed.
+        self._large_bytes_by_node = None
+        self._small_bytes_by_node = None
+
+        has_slow_link = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
-            is_over = now >= attempt.deadline
-            if is_slow or (is_over and attempt.operation.patience is Patience.COSTLY):
-                attempt.allow(self.members.pace(attempt), now)
+            is_overdue = now >= attempt.deadline
+            if has_slow_link or (is_overdue and attempt.operation.patience is Patience.COSTLY):
+                attempt.allow(
+                    self.members.measure_pace(attempt), now
+                )  # This may extend the deadline.
             if not attempt.is_done:
-                self._step_one(attempt, now)
+                self._step_call(attempt, now)
             if attempt.is_done and self.keeps_finished:
                 self._finished.append(attempt)
+
+        # Schedule the next check of all calls.
         if attempts and self.members.is_watched:
             self._step_at = min(self._step_at, now + LOOK_S)
-        self._step_at = max(self._step_at, now + 0.0005)
+        self._step_at = max(self._step_at, now + _MIN_STEP_INTERVAL_S)
 
-    def _step_one(self, attempt: Attempt, now: float) -> None:
+    def _step_call(self, attempt: Attempt, now: float) -> None:
+        """Send a call's due requests, or fail the call if it cannot succeed any more."""
         patience = attempt.operation.patience
-        is_patient = patience >= Patience.ALWAYS
-        may_fail_fast = self._outages.current and not (is_patient or attempt.has_progressed)
-        if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
-            _give_up(attempt, error)
-            return
-        may_wait = is_patient or (patience is Patience.ONCE and now < attempt.deadline)
-        if self.members.conflict is not None:
-            _give_up(attempt, self.members.conflict)
-        elif self.members.all_failed_since(attempt.began) and not (
-            may_wait and self.members.may_return
-        ):
-            _give_up(attempt, self.members.unreachable_error([ANYBODY]))
-        elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
+        always_waits = patience >= Patience.ALWAYS
+        if self._outages.current and not always_waits and not attempt.has_progressed:
+            error = self._outage_error(attempt, now)
+            if error is not None:
+                _give_up(attempt, error)
+                return
+
+        members = self.members
+        may_wait = always_waits or (patience is Patience.ONCE and now < attempt.deadline)
+        error = None
+        if members.conflict is not None:
+            error = members.conflict
+        elif members.all_failed_since(attempt.began) and not (may_wait and members.may_return):
+            error = members.unreachable_error([ANYBODY])
+        elif now >= attempt.deadline:
+            error = members.explain_timeout(attempt)
+
+        if error is not None:
             _give_up(attempt, error)
         else:
-            for subcall in attempt.step(now, self.feed.router, self.members.reach):
-                if not self._send(attempt, subcall, now):
+            for subcall in attempt.step(now, self.feed.router, members.connection_epoch):
+                if not self._send(attempt, subcall, now):  # The link is full, so try again soon.
                     self._step_at = min(self._step_at, now + STEP_S)
             self._step_at = min(self._step_at, attempt.wake_at(now))
+
+        # Remember who was unreachable, so that later calls can fail fast.
         if attempt.error is not None:
-            for who in self.members.absent(attempt):
-                self._outages.note(who, now)
+            for node in members.disconnected_members(attempt):
+                self._outages.note(node, now)
 
     def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
-        """Return an error to fail fast with if all members that the call needs are in an outage."""
-        absent = self.members.absent(attempt)
-        call = attempt.number
+        """Return an error to fail fast with if all members that the call needs are in an outage.
+
+        None means that the call should go on waiting.
+        """
+        disconnected = self.members.disconnected_members(attempt)
         self._step_at = min(self._step_at, now + PROBE_S)
-        should_fail = self._outages.should_fail_fast
-        if not absent or not all(should_fail(who, call, attempt.began, now) for who in absent):
+        if not disconnected:
             return None
-        return self.members.unreachable_error(absent)
+
+        for node in disconnected:
+            if not self._outages.should_fail_fast(node, attempt.number, attempt.began, now):
+                return None
+        return self.members.unreachable_error(disconnected)
 
     def _send(self, attempt: Attempt, subcall: Subcall, now: float) -> bool:
-        """Send or resend a subcall's request; return False if the link has no room for it."""
+        """Send or resend the request for one group of keys; return False if the link is full."""
         router = self.feed.router
         members = self.members
         operation = attempt.operation
@@ -829,105 +973,145 @@ class Session:
         node = attempt.target(subcall, router)
         assert node is not None
         link = members.by_node[node]
-        is_repeated = subcall.rid != 0
-        size_bytes = _large_bytes(operation, subcall.subset)
-        if size_bytes and not subcall.large_bytes and not self._enter_window(node, size_bytes):
+        is_resend = subcall.rid != 0
+
+        # Flow control: large writes are always limited, and small writes only on a slow link.
+        large_bytes = _large_write_bytes(operation, subcall.subset)
+        is_new_large_write = large_bytes and not subcall.large_bytes
+        if is_new_large_write and not self._reserve_large_window(node, large_bytes):
             return False
         is_slow = link.path.slack_s or (subcall.tries and link.pulse.is_loaded(now))
-        if is_slow and not is_repeated and not self._enter_small_window(link, operation, subcall):
+        if is_slow and not is_resend and not self._reserve_small_window(link, operation, subcall):
             return False
-        if is_repeated:
-            sent = _repetition(attempt, subcall, node, link, size_bytes)
+
+        if is_resend:
+            sent = _prepare_resend(attempt, subcall, node, link, large_bytes)
         else:
             members.last_rid += 1
-            sent = _new_request(attempt, subcall, node, link, members.last_rid, size_bytes)
-            if self._needs_room(operation, subcall, node, link):
+            sent = _prepare_new_request(attempt, subcall, node, link, members.last_rid, large_bytes)
+            if self._must_ask_for_room(operation, subcall, node, link):
                 sent = sent._replace(is_asking=True)
-        frames = self._frames(attempt, subcall, link, sent, now)
+
+        frames = self._encode_subcall(attempt, subcall, link, sent, now)
         if link.send_request(frames) is None:
             return False
+
         attempt.note_sent(subcall, sent, now)
         self._expect_reply(link, attempt, subcall, now)
         if len(frames[-1]) >= link.quick_bytes:
             link.pulse.sent_long(now)
-        if is_repeated:
+        if is_resend:  # The node may have failed, so look for a newer map soon.
             members.renew_by(now + HURRIED_RENEW_S)
         return True
 
-    def _needs_room(self, operation: Operation, subcall: Subcall, node: str, link: Link) -> bool:
+    def _must_ask_for_room(
+        self, operation: Operation, subcall: Subcall, node: str, link: Link
+    ) -> bool:
         """Return whether the node must reserve memory before a new request may bring its body."""
-        if link.unreserved_bytes == math.inf:
+        if link.unreserved_bytes == math.inf:  # The node has set no limit.
             return False
-        if subcall.body_at[0] == node or _reserved_by(subcall, node):
+
+        node_has_body = subcall.body_at.node == node
+        if node_has_body or _reservation_id(subcall, node):
             return False
-        if operation.node is not None:  # a piece of a large value
+        if operation.node is not None:  # The operation writes a piece of a large value.
             return operation.total_size() > link.unreserved_bytes
 
-        size_bytes = _large_bytes(operation, subcall.subset)
-        under_way_bytes = max(self._large_writes()[node], size_bytes)
-        return size_bytes > 0 and under_way_bytes > link.unreserved_bytes
+        size_bytes = _large_write_bytes(operation, subcall.subset)
+        in_flight_bytes = max(self._unanswered_large_bytes()[node], size_bytes)
+        return size_bytes > 0 and in_flight_bytes > link.unreserved_bytes
 
-    def _enter_window(self, node: str, size_bytes: int) -> bool:
-        """Count a large write against the limit on bytes in flight to a node; False if reached.
+    def _reserve_large_window(self, node: str, size_bytes: int) -> bool:
+        """Count a large write against the limit on bytes in flight to a node.
 
-        Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
-        behind further bodies.
+        Return False, without counting the write, if the limit is already reached.
         """
-        under_way = self._large_writes()
-        has_room = under_way[node] < WINDOW_BYTES
-        under_way[node] += size_bytes if has_room else 0
-        return has_room
+        in_flight_bytes = self._unanswered_large_bytes()
+        if in_flight_bytes[node] >= WINDOW_BYTES:
+            return False
 
-    def _large_writes(self) -> Counter[str | None]:
-        """Return the size of the large writes under way to each node, counted once a step."""
-        if self._windows is None:
-            self._windows = Counter()
+        in_flight_bytes[node] += size_bytes
+        return True
+
+    def _unanswered_large_bytes(self) -> Counter[str | None]:
+        """Return the bytes of large writes in flight, by node. Cached until the next `_step`.
+
+        Refused writes whose bodies the node has kept are included, so that their retries are not
+        delayed behind further bodies.
+        """
+        if self._large_bytes_by_node is None:
+            self._large_bytes_by_node = Counter()
             for attempt in self._attempts.values():
                 if attempt.is_done:
                     continue
                 for subcall in attempt.subcalls:
-                    self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
-        return self._windows
+                    node = subcall.node or subcall.body_at.node
+                    self._large_bytes_by_node[node] += subcall.large_bytes
+        return self._large_bytes_by_node
 
-    def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
+    def _reserve_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
         """Reserve room for a small write in a slow link's congestion window; False if full."""
-        if not (size_bytes := _small_bytes(operation, subcall.subset)):
+        size_bytes = _small_write_bytes(operation, subcall.subset)
+        if not size_bytes:  # Congestion control does not apply to this request.
             return True
-        unanswered = self._unanswered_small_bytes()
-        has_room = unanswered[link.node] < link.window.size_bytes
-        unanswered[link.node] += size_bytes if has_room else 0
-        return has_room
 
-    def _frames(
+        in_flight_bytes = self._unanswered_small_bytes()
+        if in_flight_bytes[link.node] >= link.window.size_bytes:
+            return False
+
+        in_flight_bytes[link.node] += size_bytes
+        return True
+
+    def _encode_subcall(
         self, attempt: Attempt, subcall: Subcall, link: Link, sent: Sent, now: float
     ) -> list[bytes]:
+        """Encode the request for one group of keys, with the id and deadline given in ``sent``."""
         operation = attempt.operation
-        asked, body = build_request(operation, subcall.subset)
+        fields, body = build_request(operation, subcall.subset)
         if self._speeds.suspects:
-            asked = self._without_files_if_slow(asked, sent.node)
-        slow = Slow(sent.kept_ms) if sent.kept_ms else None
-        kept_by, body_of = subcall.body_at
-        if kept_by == sent.node and not subcall.rid:
-            slow = Slow(sent.kept_ms, body_of, len(body))
+            fields = self._without_files_if_slow(fields, sent.node)
+
+        # A write that may take long needs extra header fields.
+        slow = None
+        if subcall.body_at.node == sent.node and not subcall.rid:
+            # The node has kept the body of a request that it refused, so only refer to that.
+            slow = Slow(kept_ms=sent.kept_ms, body_of=subcall.body_at.rid, body_bytes=len(body))
             body = b""
         elif sent.is_asking:
-            slow = Slow(asked_bytes=len(body), waited_ms=max(int((now - attempt.began) * 1000), 0))
+            # Only ask the node to reserve memory. The body follows in a later request.
+            waited_ms = max(int((now - attempt.began) * 1000), 0)
+            slow = Slow(asked_bytes=len(body), waited_ms=waited_ms)
             body = b""
-        elif room_of := _reserved_by(subcall, sent.node):
-            slow = Slow(sent.kept_ms, room_of=room_of)
-        is_retry = bool(subcall.rid or subcall.prior)
+        elif reservation_id := _reservation_id(subcall, sent.node):
+            slow = Slow(kept_ms=sent.kept_ms, room_of=reservation_id)
+        elif sent.kept_ms:
+            slow = Slow(kept_ms=sent.kept_ms)
+
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
-        head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
-        to = sent.node, self.feed.founded
-        return encode_request(Request(*head, asked, body, to, subcall.prior, began_ms, slow))
+        request = Request(
+            kind=kind_of(operation),
+            rid=sent.rid,
+            map_version=self.feed.version,
+            deadline_ms=sent.stamp,
+            client=self.client,
+            retry=bool(subcall.rid or subcall.prior),
+            fields=fields,
+            body=body,
+            to=(sent.node, self.feed.founded),
+            prior=subcall.prior,
+            began_ms=began_ms,
+            slow=slow,
+        )
+        return encode_request(request)
 
     # --- the whole session ------------------------------------------------------------------------
 
     def forget_outages(self) -> None:
-        """Let calls wait for members again that are known to be back. Any thread may call this."""
+        """Stop failing fast, because the members are known to be back. Any thread may call this."""
         self._outages.current.clear()
 
     def close(self) -> None:
+        """Close all connections, and fail the calls in progress."""
         self.is_closed = True
         self.members.close()
         self._fail_all(ClientClosed("the client was closed"))
@@ -938,7 +1122,7 @@ class Session:
             self._finished.append(attempt)
 
 
-def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
+def _large_write_bytes(operation: Operation, subset: KeyIndices) -> int:
     """Return the size of a write's values if it is at least LARGE_BYTES, or else 0."""
     if not operation.is_write or operation.total_size() < LARGE_BYTES:
         return 0
@@ -946,7 +1130,7 @@ def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if size_bytes >= LARGE_BYTES else 0
 
 
-def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
+def _small_write_bytes(operation: Operation, subset: KeyIndices) -> int:
     """Return the size of a write's values if congestion control applies to it, or else 0.
 
     That is so from TINY_BYTES up to, but not including, LARGE_BYTES.
@@ -955,27 +1139,38 @@ def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
 
-def _reserved_by(subcall: Subcall, node: str) -> int | None:
+def _reservation_id(subcall: Subcall, node: str) -> int | None:
     """Return the id of the request for which this node has reserved room, if it has."""
     if subcall.room_at is None:
         return None
-    reserved_at, rid = subcall.room_at
-    return rid if reserved_at == node else None
+    return subcall.room_at.rid if subcall.room_at.node == node else None
 
 
-def _new_request(
-    attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, size_bytes: int
+def _prepare_new_request(
+    attempt: Attempt, subcall: Subcall, node: str, link: Link, rid: int, large_bytes: int
 ) -> Sent:
-    is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
-    kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
-    deadline = attempt.deadline_for(subcall, kept_s)
+    """Choose the deadline of a new request, and for how long the node must remember its id."""
+    is_write = attempt.operation.is_write
+    is_distant = link.path.slack_s > 0
+
+    # A slow write may be retried after its first deadline, and must still be recognized then.
+    remember_s = 0.0
+    if is_write and (is_distant or large_bytes >= link.quick_bytes):
+        remember_s = KEPT_S + large_bytes / SLOWEST_BYTES_PER_S
+    deadline = attempt.deadline_for(subcall, remember_s)
     kept_ms = int((subcall.horizon - deadline) * 1000)
-    if link.path.slack_s and not attempt.operation.is_write:
-        deadline = max(deadline, link.pulse.quiet_at)  # a late read does no harm
-    return Sent(node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
+
+    if is_distant and not is_write:
+        # The read may be queued behind a large message, and a late read does no harm.
+        deadline = max(deadline, link.pulse.quiet_at)
+
+    deadline_ms = link.stamp(deadline)
+    return Sent(node, rid, link.epoch, deadline_ms, kept_ms, large_bytes)
 
 
-def _repetition(attempt: Attempt, subcall: Subcall, node: str, link: Link, size_bytes: int) -> Sent:
+def _prepare_resend(
+    attempt: Attempt, subcall: Subcall, node: str, link: Link, size_bytes: int
+) -> Sent:
     """Return the id and the deadline with which to resend a request, as a `Sent` record.
 
     The deadline follows the call's, but never past the time at which the node forgets the request's
@@ -986,24 +1181,24 @@ def _repetition(attempt: Attempt, subcall: Subcall, node: str, link: Link, size_
     # 2. We send an INCR, whose deadline is therefore two seconds early.
     # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
     # 4. We repeat it. With the true deadline it would be in time, and be counted again.
-    later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
-    stamp = subcall.stamp + later_ms
-    kept_ms = subcall.kept_ms - later_ms
+    wanted_extension_ms = max(link.stamp(attempt.deadline) - subcall.stamp, 0)
+    extension_ms = min(wanted_extension_ms, subcall.kept_ms)
     return Sent(
         node=node,
         rid=subcall.rid,
         link_epoch=link.epoch,
-        stamp=stamp,
-        kept_ms=kept_ms,
+        stamp=subcall.stamp + extension_ms,
+        kept_ms=subcall.kept_ms - extension_ms,
         large_bytes=size_bytes,
         is_asking=subcall.is_asking,
     )
 
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:
+    """Fail a call. If it has already sent a write, the error says that its outcome is unknown."""
     if attempt.operation.is_write and attempt.rids:
-        kind = NoQuorum if isinstance(error, NoQuorum) else Unavailable
-        error = kind(f"it is not known whether this was applied: {error}")
+        error_class = NoQuorum if isinstance(error, NoQuorum) else Unavailable
+        error = error_class(f"it is not known whether this was applied: {error}")
     attempt.fail(error)
 
 
@@ -1017,56 +1212,61 @@ def _subsets_by_link(
     """
     keys = operation.keys
     size_bytes = operation.total_size()
+
+    # Hot path: most calls have a single key, which needs no grouping.
     if len(keys) == 1:
-        only = operation.node or router.owner_of(keys[0]) or ""
-        link = links.get(only)
+        node = operation.node or router.owner_of(keys[0]) or ""
+        link = links.get(node)
         if link is None or link.offset_ms is None or type(operation) is MapOp:
             return ()
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
-        return ((only, link, _ONE),)
+        return ((node, link, _ONLY_KEY),)
+
     if not keys or not fits_one_message(operation):
         return ()
-    node = operation.node or router.sole_owner(keys)
-    every = range(len(keys))
-    subsets = {node: every} if node else router.by_owner(keys, every)
-    linked = []
-    for owner, subset in subsets.items():
+
+    sole_owner = operation.node or router.sole_owner(keys)
+    all_indices = range(len(keys))
+    by_owner = {sole_owner: all_indices} if sole_owner else router.by_owner(keys, all_indices)
+
+    subsets = []
+    for owner, indices in by_owner.items():
         link = links.get(owner or "")
-        if link is None or link.offset_ms is None:
+        if link is None or link.offset_ms is None:  # not connected, or not greeted yet
             return ()
-        if link.path.slack_s or size_bytes >= link.quick_bytes:
+        if link.path.slack_s or size_bytes >= link.quick_bytes:  # too slow for the fast path
             return ()
-        linked.append((owner or "", link, tuple(subset)))
-    return linked
+        subsets.append((owner or "", link, tuple(indices)))
+    return subsets
 
 
 @dataclass(slots=True)
-class _InFlight:
-    """A request that was sent without retry logic, and whose reply will arrive on ``way``."""
+class _FastRequest:
+    """A request that the fast path has sent, and whose reply will arrive on ``connection``."""
 
-    way: Direct | Link
+    connection: Direct | Link
     link: Link
     subset: KeyIndices
     rid: int
     link_epoch: int
-    stamp: int
+    deadline_ms: int  # on the node's clock
 
 
-class _Detour(NamedTuple):
-    """Why a call's simple first try has failed, so that it needs the full retry logic.
+class _FastPathExit(NamedTuple):
+    """Why the fast path could not complete a call, so that it needs the full retry logic.
 
-    If no field is set, the reply did not come in time.
+    If no field is set, a request could not be sent, or its reply did not come in time.
 
     Attributes:
-        reply: An unexpected reply.
-        invalid: Why a received message could not be decoded.
-        left: The indices of keys that must be requested again.
+        unexpected_reply: A refusal, or a message that does not answer the request.
+        decode_error: Why a received message could not be decoded.
+        omitted_keys: The indices of the keys that the reply left out, to be requested again.
     """
 
-    reply: Reply | None = None
-    invalid: str = ""
-    left: KeyIndices = ()
+    unexpected_reply: Reply | None = None
+    decode_error: str | None = None
+    omitted_keys: KeyIndices = ()
 
 
 def counts_of(sessions: list[Session], retired: Counts) -> Counts:
@@ -1089,12 +1289,13 @@ class SharedSession:
     def __init__(self, pool: Pool) -> None:
         """Create the wake-up pipe, raising Unavailable if no file descriptors are left."""
         try:
-            self._woken, self._waker = pollable_pipe()
+            self._wake_reader, self._wake_writer = pollable_pipe()
         except OSError as error:
             raise Unavailable(f"cannot open a connection: {error}") from error
-        for end in (self._woken, self._waker):
-            weakref.finalize(self, end.close).atexit = False
-        self._pool = weakref.ref(pool)  # it owns us
+        for pipe_end in (self._wake_reader, self._wake_writer):
+            weakref.finalize(self, pipe_end.close).atexit = False
+
+        self._pool = weakref.ref(pool)  # weak, because the pool owns this object
         self._inbox: deque[SharedCall] = deque()
         self._waiting: dict[Attempt, SharedCall] = {}
         self.thread = OnDemand("tiercluster-calls")
@@ -1102,20 +1303,22 @@ class SharedSession:
     # --- in the threads of callers --------------------------------------------------------------
 
     def call(self, operation: Operation, timeout: float) -> None:
-        """Run the operation within ``timeout`` seconds; raises its error, if any."""
+        """Have the background thread run the operation, wait for it, and raise its error if any."""
+        # The lock serves as an event: the background thread releases it when the call is done.
         done = threading.Lock()
         done.acquire()
-        errors: list[TierclusterError | None] = []
+        call_error: TierclusterError | None = None
 
         def finish(error: TierclusterError | None) -> None:
-            errors.append(error)
+            nonlocal call_error
+            call_error = error
             done.release()
 
         call = SharedCall(operation, finish)
         try:
             self.submit(call, timeout)
+            # Wait in a loop, because the background thread may extend the deadline.
             while not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
-                # Otherwise the session's thread has extended the deadline.
                 if monotonic() >= operation.until:
                     raise DeadlineExceeded(
                         "no response in time: the client's background thread did not run"
@@ -1123,13 +1326,16 @@ class SharedSession:
         except BaseException:
             self.withdraw(call)
             raise
-        if errors[0] is not None:
-            raise errors[0]
+
+        if call_error is not None:
+            raise call_error
 
     def submit(self, call: SharedCall, timeout: float) -> None:
+        """Queue a call for the background thread, and start that thread if it is not running."""
         call.operation.until = min(call.operation.until, monotonic() + timeout)
         pool = self._pool()
         assert pool is not None
+
         self._inbox.append(call)
         try:
             self.thread.start(lambda: bool(self._inbox), lambda: self._serve(pool))
@@ -1140,9 +1346,11 @@ class SharedSession:
     def withdraw(self, call: SharedCall) -> None:
         """Cancel a call whose caller has stopped waiting, so that nothing more is sent for it."""
         call.is_withdrawn = True
-        with suppress(ValueError):  # the thread has taken it
+        with suppress(ValueError):
             self._inbox.remove(call)
             return
+
+        # The thread has already taken the call. Queue it again, so that the thread cancels it.
         self._inbox.append(call)
         self._wake()
 
@@ -1152,58 +1360,69 @@ class SharedSession:
         self.thread.join(LATE_S)
 
     def _wake(self) -> None:
-        self._waker.write(b"!")  # if the pipe is full, the thread has been woken often enough
+        self._wake_writer.write(b"!")  # if the pipe is full, the thread has been woken often enough
 
     # --- in its own thread ----------------------------------------------------------------------
 
     def _serve(self, pool: Pool) -> None:
+        """Run the background thread: open a session, carry out calls until idle, and close it."""
         try:
             session = pool.open()
         except Unavailable as error:
-            while call := self._next():
+            while call := self._pop_call():
                 call.finish(error)
             return
+
         session.keeps_finished = True
         try:
-            self._loop(pool, session)
+            self._run_until_idle(pool, session)
         finally:
-            for attempt in list(self._waiting):  # none, unless this thread has failed
+            # Calls are still waiting only if the loop has raised.
+            for attempt in list(self._waiting):
                 attempt.fail(Unavailable("the client's background thread failed"))
-                self._end(session, attempt)
+                self._finish_call(session, attempt)
             pool.discard(session)
 
-    def _loop(self, pool: Pool, session: Session) -> None:
-        used_at = 0.0
+    def _run_until_idle(self, pool: Pool, session: Session) -> None:
+        """Carry out calls until none is left and the pool is closed or has long been idle."""
+        last_used_at = 0.0
         while True:
-            self._woken.read(65536)
+            self._wake_reader.read(_PIPE_READ_BYTES)  # Clear the wake-up signals.
             now = monotonic()
-            used_at = now if self._inbox or self._waiting else used_at
-            self._turn(session, now)
-            if not self._waiting and (pool.is_closed or now >= used_at + IDLE_S):
-                return
-            session.wait(math.inf, self._woken.fileno())
+            if self._inbox or self._waiting:
+                last_used_at = now
 
-    def _turn(self, session: Session, now: float) -> None:
-        while call := self._next():
-            self._admit(session, call, now)
+            self._run_iteration(session, now)
+
+            is_idle_too_long = now >= last_used_at + IDLE_S
+            if not self._waiting and (pool.is_closed or is_idle_too_long):
+                return
+            session.wait(math.inf, self._wake_reader.fileno())
+
+    def _run_iteration(self, session: Session, now: float) -> None:
+        """Begin the queued calls, send and receive, and report the calls that have finished."""
+        while call := self._pop_call():
+            self._begin_or_cancel(session, call, now)
         session.pump_or_fail(now)
         for attempt in session.pop_finished():
-            self._end(session, attempt)
+            self._finish_call(session, attempt)
 
-    def _next(self) -> SharedCall | None:
+    def _pop_call(self) -> SharedCall | None:
         try:
             return self._inbox.popleft()
         except IndexError:
             return None
 
-    def _admit(self, session: Session, call: SharedCall, now: float) -> None:
+    def _begin_or_cancel(self, session: Session, call: SharedCall, now: float) -> None:
+        """Begin a call from the inbox, or end it if it was withdrawn or is already done."""
         if call.attempt is None and not call.is_withdrawn:
             call.attempt = session.begin(call.operation, now, call.operation.until, pumps=False)
             self._waiting[call.attempt] = call
         if call.attempt is not None and (call.is_withdrawn or call.attempt.is_done):
-            self._end(session, call.attempt)
+            self._finish_call(session, call.attempt)
 
-    def _end(self, session: Session, attempt: Attempt) -> None:
+    def _finish_call(self, session: Session, attempt: Attempt) -> None:
+        """End a call and report the result to its caller, unless that has been done already."""
         call = self._waiting.pop(attempt, None)
         if call is not None:
             session.end(attempt)
@@ -1250,36 +1469,41 @@ class _ProcessSockets:
         self._pid = os.getpid()
         self._contexts: dict[str, Context] = {}  # at most one; a dict, as `setdefault` is atomic
         self._outages = Outages()
-        self._shadows: dict[Context, weakref.ref[Session]] = {}
+        self._sessions_by_shadow: dict[Context, weakref.ref[Session]] = {}
 
-    def session(
+    def create_session(
         self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None, speeds: Speeds
     ) -> Session:
         """Create a session that connects on first use, and is closed when garbage-collected."""
-        context = self._contexts.get("ours") or self._first(new_context(has_many=True))
+        context = self._contexts.get("ours")
+        if context is None:
+            context = self._adopt_context(new_context(has_many=True))
+
+        # Each session has its own handle to the context, through which its sockets can be closed.
         shadow = share(context)
         session = Session(shadow, seeds, keys, router, outages=self._outages, speeds=speeds)
         weakref.finalize(session, self.close, shadow).atexit = False
-        self._shadows[shadow] = weakref.ref(session)
+        self._sessions_by_shadow[shadow] = weakref.ref(session)
         return session
 
-    def _first(self, made: Context) -> Context:
-        """Adopt the new ZeroMQ context ``made``, and return the context that this process uses.
+    def _adopt_context(self, candidate: Context) -> Context:
+        """Adopt a newly created ZeroMQ context, and return the context that this process uses.
 
-        If another thread has created one first, ``made`` is terminated instead.
+        If another thread has created one first, ``candidate`` is terminated instead.
         """
-        context = self._contexts.setdefault("ours", made)
-        if context is not made:
-            made.term()
+        context = self._contexts.setdefault("ours", candidate)
+        if context is not candidate:
+            candidate.term()
         return context
 
     def sessions(self) -> list[Session]:
-        found = [known() for known in list(self._shadows.values())]
-        return [session for session in found if session is not None]
+        """Return the sessions that have been neither closed nor garbage-collected."""
+        sessions = [session_ref() for session_ref in list(self._sessions_by_shadow.values())]
+        return [session for session in sessions if session is not None]
 
     @property
     def count(self) -> int:
-        return len(self._shadows)
+        return len(self._sessions_by_shadow)
 
     def close(self, shadow: Context) -> None:
         """Close the sockets made through ``shadow``, one session's handle to the ZeroMQ context.
@@ -1288,14 +1512,22 @@ class _ProcessSockets:
         """
         if os.getpid() == self._pid:
             close_all(shadow)
-            self._shadows.pop(shadow, None)
+            self._sessions_by_shadow.pop(shadow, None)
 
     def end(self, *, everything: bool = False) -> None:
-        """Terminate the context unless a session uses it; ``everything`` first closes them all."""
+        """Terminate the ZeroMQ context, unless a session still uses it.
+
+        With ``everything``, all sessions are closed first. In a forked child this does nothing.
+        """
         if os.getpid() != self._pid:
             return
-        for shadow, known in list(self._shadows.items()):
-            if everything or known() is None:  # its finalizer was interrupted
+
+        for shadow, session_ref in list(self._sessions_by_shadow.items()):
+            # A session that was garbage-collected is still listed if its finalizer was interrupted.
+            if everything or session_ref() is None:
                 self.close(shadow)
-        if not self._shadows and (context := self._contexts.pop("ours", None)) is not None:
-            context.term()
+
+        if not self._sessions_by_shadow:
+            context = self._contexts.pop("ours", None)
+            if context is not None:
+                context.term()

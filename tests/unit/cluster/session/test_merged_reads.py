@@ -7,7 +7,7 @@ from typing import Any
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.event_loop import DEADLINES_S, MAX_MERGED, MergedRead, groups
+from tiercluster.cluster.session.event_loop import DEADLINES_S, MAX_MERGED, MergedRead, group_reads
 from tiercluster.operations.operations import GetOp, Patience
 from tiercluster.tiermap import Member, TierMap
 
@@ -22,7 +22,7 @@ def call(number: int, until: float = 10.0) -> Any:
 
 def test_a_group_has_one_owner_and_a_limit() -> None:
     calls = [call(number) for number in range(4 * MAX_MERGED)]
-    found = groups(calls, ROUTER)
+    found = group_reads(calls, ROUTER)
     assert sum(map(len, found)) == len(calls)
     for group in found:
         assert len(group) <= MAX_MERGED
@@ -31,13 +31,13 @@ def test_a_group_has_one_owner_and_a_limit() -> None:
 
 def test_a_read_with_another_deadline_is_asked_for_by_itself() -> None:
     calls = [call(1), call(1, 10.0 + 2 * DEADLINES_S), call(1)]
-    assert sorted(map(len, groups(calls, ROUTER))) == [1, 1, 1]
+    assert sorted(map(len, group_reads(calls, ROUTER))) == [1, 1, 1]
 
 
 def test_the_read_of_a_cached_function_is_not_merged_with_a_hurried_one() -> None:
     calls = [call(1), call(1), call(1)]
     calls[1].operation.patience = Patience.HURRIED
-    assert sorted(map(len, groups(calls, ROUTER))) == [1, 2]
+    assert sorted(map(len, group_reads(calls, ROUTER))) == [1, 2]
 
 
 def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
