@@ -1,4 +1,4 @@
-"""`ClusterStore`: the `Store` of a cluster."""
+"""The storage backend of a client that talks to a cluster, as opposed to a local cache."""
 
 from __future__ import annotations
 
@@ -78,20 +78,21 @@ class ClusterStore(Store):
         self.seeds = seeds
         self.keys = keys
         self.access = TransferContext(timeout, is_proxied=bool(proxy_of(seeds)))
-        # Values that also fit an entry do not queue behind the uploads of huge values.
-        self._medium_access = replace(self.access, uploads=UploadQueue())
+        # Values that would also fit in an entry are uploaded separately from huge values.
+        self._medium_value_access = replace(self.access, uploads=UploadQueue())
+
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
         self.inline_bytes = bytes_of(INLINED_PIECES)  # these bypass the disk cache, as entries do
-        self._router: Router | None = None  # with which a background connection starts
+
+        self._router: Router | None = None  # the map with which background connections start
         # Weak, because a client's threads end when its connection is garbage-collected.
         self._connections: list[weakref.ref[Pool | Loops]] = []
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ClusterStore) and (self.seeds, self.keys) == (
-            other.seeds,
-            other.keys,
-        )
+        if not isinstance(other, ClusterStore):
+            return False
+        return (self.seeds, self.keys) == (other.seeds, other.keys)
 
     def __hash__(self) -> int:
         return hash((self.seeds, self.keys))
@@ -101,12 +102,14 @@ class ClusterStore(Store):
         return ",".join(self.seeds)
 
     def arguments(self) -> dict[str, Any]:
-        arguments = {
-            "nodes": tuple(self.seeds),
-            "credentials": self.keys and _credentials_for_copy(self.keys),
-        }
+        """Return the client arguments that connect a copy of the client to the same cluster."""
+        credentials = _credentials_for_copy(self.keys) if self.keys else None
+        arguments: dict[str, Any] = {"nodes": tuple(self.seeds), "credentials": credentials}
+
         proxy = proxy_of(self.seeds)
-        return arguments | {"proxy": f"socks5://{proxy}"} if proxy else arguments
+        if proxy:
+            arguments["proxy"] = f"socks5://{proxy}"
+        return arguments
 
     def identity_for_keys(self) -> object:
         return set(self.seeds)
@@ -122,7 +125,9 @@ class ClusterStore(Store):
         return self._register(Loops(self.seeds, self.keys, self.access.speeds))
 
     def _register(self, connection: C) -> C:
-        self._connections = [*(ref for ref in self._connections if ref()), weakref.ref(connection)]
+        """Keep a weak reference to a new connection, and return the connection."""
+        live_refs = [ref for ref in self._connections if ref()]
+        self._connections = [*live_refs, weakref.ref(connection)]
         return connection
 
     def _live_connections(self) -> list[Pool | Loops]:
@@ -133,28 +138,33 @@ class ClusterStore(Store):
 
     @contextmanager
     def connect_in_background(self) -> Iterator[Pool]:
+        """Open a temporary connection for a background thread, starting from the newest map."""
         self.remember_members()
         pool = _BackgroundPool(self.seeds, self.keys, self._router)
         try:
             yield pool
         finally:
-            self._keep_newest(pool.router)
+            self._keep_newest_router(pool.router)
             pool.close()
 
     def remember_members(self) -> None:
-        routers = [*filter(None, [connection.router for connection in self._live_connections()])]
+        """Save the newest tier map of any open connection, for later background connections."""
+        candidates = [connection.router for connection in self._live_connections()]
+        routers = [router for router in candidates if router is not None]
+
         clusters = {router.tier_map.identity for router in routers}
-        known = self._router
-        if clusters and known is not None and known.tier_map.identity not in clusters:
-            self._router = None  # the cluster was recreated, so its versions have begun anew
-        self._keep_newest(*routers)
+        saved = self._router
+        if clusters and saved is not None and saved.tier_map.identity not in clusters:
+            self._router = None  # The cluster was recreated, so its map versions have restarted.
+
+        self._keep_newest_router(*routers)
 
     def close_idle(self) -> None:
         self.access.channels.close()
 
-    def _keep_newest(self, *routers: Router | None) -> None:
-        known = filter(None, (*routers, self._router))
-        self._router = max(known, key=lambda router: router.version, default=None)
+    def _keep_newest_router(self, *routers: Router | None) -> None:
+        candidates = [router for router in (*routers, self._router) if router is not None]
+        self._router = max(candidates, key=lambda router: router.version, default=None)
 
     def _forget_outages(self) -> None:
         """Mark the members as reachable, so that calls wait for them instead of failing early."""
@@ -170,31 +180,45 @@ class ClusterStore(Store):
         dead member stops failing the check once others have taken over its keys.
         """
         router = yield from fetch_map()
+
+        # Read one key from each owner.
         keys = space.encode_keys([f"probe {number}" for number in range(PROBE_KEYS)])
-        by_owner = router.by_owner(keys, range(len(keys)))
-        read = PeekOp([keys[indices[0]] for indices in by_owner.values()])
-        with suppress(AccessDenied):  # that is an answer, and each call will get it
+        indices_by_owner = router.by_owner(keys, range(len(keys)))
+        read = PeekOp([keys[indices[0]] for indices in indices_by_owner.values()])
+        with suppress(AccessDenied):  # A denial also shows that the node answers.
             yield read
+
         self._forget_outages()
-        return (router_of(read) or router).tier_map.identity
+        newest_router = router_of(read) or router
+        return newest_router.tier_map.identity
 
     def ping(self, space: Space) -> Procedure[object]:
         return fetch_map()
 
     def failed_components(self) -> Procedure[list[str]]:
-        return _failed_parts((yield from fetch_map()).tier_map)
+        router = yield from fetch_map()
+        return _failed_components(router.tier_map)
 
     def components_hiding_entries(self) -> Procedure[list[str]]:
-        tier_map = (yield from fetch_map()).tier_map
-        # Without replicas, a tier in memory has the only copies, too.
-        return _failed_parts(tier_map) if tier_map.copies == 1 or tier_map.may_hide_entries else []
+        """Return the failed nodes and tiers, if they may have the only copies of some entries."""
+        router = yield from fetch_map()
+        tier_map = router.tier_map
+
+        # Without replicas, even a tier in memory has the only copies of its entries.
+        if tier_map.copies == 1 or tier_map.may_hide_entries:
+            return _failed_components(tier_map)
+        return []
 
     def is_degraded(self, read: GetOp) -> bool:
+        """Return whether a value came from a replica, or from another than its preferred node."""
         router = router_of(read)
-        if (found := read.found(0)) is None or router is None:
+        entry = read.found(0)
+        if entry is None or router is None:
             return False
+
         preference = router.ring.preference(slot_of(read.keys[0]))
-        return found.found_in == FoundIn.REMOTE or preference[:1] != (found.node,)
+        is_from_preferred_node = bool(preference) and preference[0] == entry.node
+        return entry.found_in == FoundIn.REMOTE or not is_from_preferred_node
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
         return is_large or cost_s >= PERSIST_FROM_S
@@ -207,12 +231,13 @@ class ClusterStore(Store):
     def delete_selected(
         self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
-        done = yield from scans.clear_at_owners(selector)
+        deletes = yield from scans.clear_at_owners(selector)
         if on_deleted is not None:
-            yield from scans.count_deleted(done, selector, on_deleted)
+            yield from scans.count_deleted(deletes, selector, on_deleted)
 
     def check_listable(self) -> Procedure[None]:
-        if (yield from fetch_map()).tier_map.may_hide_entries:
+        router = yield from fetch_map()
+        if router.tier_map.may_hide_entries:
             raise Unavailable(
                 "some results cannot be listed while a node or a disk is out: try again when "
                 "`tiercluster status` shows that it is back"
@@ -224,12 +249,16 @@ class ClusterStore(Store):
     def run_per_node(
         self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
     ) -> Procedure[None]:
-        yield (newest := MapOp())
-        assert newest.router is not None
-        for owner, indices in newest.router.by_owner(keys, range(len(keys))).items():
+        """Run ``work`` on the keys of each owner in turn, skipping any owner that fails."""
+        map_request = MapOp()
+        yield map_request
+        assert map_request.router is not None
+
+        indices_by_owner = map_request.router.by_owner(keys, range(len(keys)))
+        for owner, indices in indices_by_owner.items():
             with suppress(TierclusterError):
-                # Wait for the connection first: other calls may have to wait for the work.
-                yield NodeOp(Kind.HELLO, owner or newest.answered_by, Hello())
+                # Connect before the work begins, because other calls may have to wait for the work.
+                yield NodeOp(Kind.HELLO, owner or map_request.answered_by, Hello())
                 yield from work([keys[index] for index in indices])
 
     def namespaces(self) -> Procedure[Namespaces]:
@@ -239,28 +268,35 @@ class ClusterStore(Store):
 
     def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
         is_for_disk = persists or size_bytes > MAX_VOLATILE_BYTES
-        return is_for_disk and not self._is_far()  # a file takes more round trips
+        return is_for_disk and not self._is_cluster_distant()  # a file takes more round trips
 
-    def _is_far(self) -> bool:
+    def _is_cluster_distant(self) -> bool:
         """Return whether no member is known to be near, and none has ever answered quickly."""
-        links = [link for session in self._sessions() for link in [*session.members.links.values()]]
-        least_s = min(filter(None, [link.round_trip.least_s for link in links]), default=0)
-        return least_s > FAR_S and not any(link.path.is_near for link in links)
+        links = [link for session in self._sessions() for link in session.members]
+        round_trips_s = [link.round_trip.least_s for link in links if link.round_trip.least_s]
+        shortest_s = min(round_trips_s, default=0)
+        return shortest_s > FAR_S and not any(link.path.is_near for link in links)
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        access = self._medium_access if value.may_be_entry else self.access
+        access = self._medium_value_access if value.may_be_entry else self.access
         return store(access, key, value, commit)
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload:
         return Upload(self.access, key, metadata, MAX_PAUSE_S)
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
+        """Prepare the download of a large value, through the local disk cache if there is one."""
         download = Download(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
+            # The value was small enough to come with the owner's reply, but it did not.
             download.avoid_owner(read)
+
         if self._disk_cache is None:
-            self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.is_far else INLINED_PIECES)
+            # Over a distant link, let later replies include larger values, to save round trips.
+            piece_count = RELAYED_PIECES if read.path.is_far else INLINED_PIECES
+            self.inline_bytes = bytes_of(piece_count)
             return download
+
         from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it
 
         return CopiedDownload(self._disk_cache, download, self.access.timeout, self.on_disk_error)
@@ -268,43 +304,54 @@ class ClusterStore(Store):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
+        """Return the keys of the large values of which some parts are missing."""
         transfer = Transfer(self.access, read)
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()
-            return set() if (yield from transfer.is_whole(key, manifest, use)) else {key}
-        # A few are enough: a value is evicted whole, and one that has lost a part soon loses all.
+            is_complete = yield from transfer.is_whole(key, manifest, use)
+            return set() if is_complete else {key}
+
+        # Checking a few parts of each value is enough. Values are evicted as a whole, and a value
+        # that has lost one part soon loses the others.
         parts = [
             manifest.part(key, number)
             for key, manifest in manifests.items()
             for number in manifest.numbers[:CHECKED_PARTS]
         ]
+
         missing = set[Part]()
         for start in range(0, len(parts), MAX_FOUND_PARTS):
             transfer.note_progress()
-            missing |= yield from transfer.missing(parts[start : start + MAX_FOUND_PARTS], use)
+            batch = parts[start : start + MAX_FOUND_PARTS]
+            missing |= yield from transfer.missing(batch, use)
         return {part.key for part in missing}
 
 
 class _BackgroundPool(Pool):
+    """A pool for background threads, which reports socket errors as `Unavailable`."""
+
     def call(self, operation: Operation, timeout: float) -> None:
         try:
             super().call(operation, timeout)
-        except TierclusterError:  # some are OSErrors
+        except TierclusterError:  # Some of these are also OSErrors, and must pass unchanged.
             raise
-        except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
+        except (OSError, zmq.ZMQError) as error:  # for example, no file descriptors are left
             _log.info("a request in the background: %s", error)
             raise Unavailable(str(error)) from error
 
 
-def _failed_parts(tier_map: TierMap) -> list[str]:
-    """Return the nodes and tiers that a fault keeps from being read."""
+def _failed_components(tier_map: TierMap) -> list[str]:
+    """Return the names of the nodes and tiers that cannot be read because of a fault."""
     names = []
     for member in tier_map.present:
         if member.state is NodeState.DOWN:
             names.append(member.id)
-        else:
-            out = [r for r in member.tiers if r.suspect or not r.is_readable]
-            names += [f"{member.id}/{r.tier}" for r in out if r.state is not TierState.DRAINED]
+            continue
+
+        for record in member.tiers:
+            is_out_of_service = record.suspect or not record.is_readable
+            if is_out_of_service and record.state is not TierState.DRAINED:
+                names.append(f"{member.id}/{record.tier}")
     return names
 
 
@@ -316,8 +363,9 @@ def _credentials_for_copy(keys: CurveKeys) -> str | FromEnvironment:
     """
     if keys.directory:
         return keys.directory
-    inherited = credentials_in(os.environ) or ""
-    with suppress(ValueError):  # a damaged line, which is not this client's
-        if is_line(inherited) and load_client_keys(inherited) == keys:
+
+    from_environment = credentials_in(os.environ) or ""
+    with suppress(ValueError):  # Damaged credentials cannot be the ones that this client uses.
+        if is_line(from_environment) and load_client_keys(from_environment) == keys:
             return FromEnvironment()
     return line_of(keys)

@@ -1,4 +1,7 @@
-"""Procedures that ask each member in turn: scans, prefix deletes, and listing namespaces."""
+"""Calls that ask each member in turn: scans, prefix deletes, and listing namespaces.
+
+They are generators that yield operations, which the client carries out before it resumes them.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.steps import Pause, Procedure
 
 POLL_S = 0.02
-_NOBODY = "no member is serving in the latest map"
-_END = SLOTS << POSITION_BITS
+_NO_SERVING_MEMBER = "no member is serving in the latest map"
+_END_CURSOR = SLOTS << POSITION_BITS
 
 
 class SlotCursor:
@@ -46,42 +49,63 @@ class SlotCursor:
         return not self._cursors
 
     def page(self, most: int) -> Procedure[list[bytes]]:
-        router = self._router or (yield from _first_map(self._prefix))
-        first, cursor = next(iter(self._cursors.items()))
-        node = router.owner(first)
+        """Fetch up to ``most`` more keys from the owner of the first unfinished slot.
+
+        The page may be empty even though the scan is not done.
+        """
+        router = self._router
+        if router is None:
+            router = yield from _fetch_router(self._prefix)
+        first_slot, cursor = next(iter(self._cursors.items()))
+        node = router.owner(first_slot)
         if node is None:
-            raise Unavailable(_NOBODY)
-        operation = ScanOp(node, self._prefix, cursor, min(most, MAX_SCAN_PAGE))
+            raise Unavailable(_NO_SERVING_MEMBER)
+
+        operation = ScanOp(node, self._prefix, cursor, limit=min(most, MAX_SCAN_PAGE))
         self._router = yield from _ask_owner(router, operation)
         if not _has_same_owners(self._router, router):
-            return []  # it is not known which slots this page covers
-        # Skip other slots that were begun at a former owner: this page would repeat their keys.
-        unbegun = (slot for slot, at in self._cursors.items() if at == slot << POSITION_BITS)
-        own = {first, *(slot for slot in unbegun if router.owner(slot) == node)}
-        found = [
+            return []  # Slots have moved, so we cannot tell which ones this page covers.
+
+        # The page continues into the node's other slots. Skip those that were already begun at a
+        # former owner, because the page would repeat their keys.
+        covered_slots = {first_slot}
+        for slot, slot_cursor in self._cursors.items():
+            is_at_start = slot_cursor == slot << POSITION_BITS
+            if is_at_start and router.owner(slot) == node:
+                covered_slots.add(slot)
+
+        keys = [
             key
             for key in operation.page.keys
-            if slot_of(key) in own and key.startswith(self._prefix)
+            if slot_of(key) in covered_slots and key.startswith(self._prefix)
         ]
-        self._advance(own, operation.page.cursor)
-        return found
+        self._advance(covered_slots, operation.page.cursor)
+        return keys
 
     def _advance(self, slots: set[int], cursor: int) -> None:
         """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""
-        reached = cursor if cursor >= 0 else _END
+        if cursor < 0:
+            cursor = _END_CURSOR
+        current_slot = cursor >> POSITION_BITS
+
         for slot in slots:
-            if slot < reached >> POSITION_BITS:
+            if slot < current_slot:  # The slot is finished.
                 del self._cursors[slot]
             else:
-                self._cursors[slot] = max(self._cursors[slot], reached)
+                self._cursors[slot] = max(self._cursors[slot], cursor)
 
 
-def _first_map(prefix: bytes) -> Procedure[Router]:
+def _fetch_router(prefix: bytes) -> Procedure[Router]:
     """Get a routing table. If the prefix has a single slot, only that slot's owner is asked."""
     if len(slots_with(prefix)) > 1:
         return (yield from fetch_map())
-    yield (peek := PeekOp((prefix,)))
-    return router_of(peek) or (yield from fetch_map())
+
+    peek = PeekOp((prefix,))
+    yield peek
+    router = router_of(peek)
+    if router is None:
+        router = yield from fetch_map()
+    return router
 
 
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
@@ -95,11 +119,13 @@ def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     try:
         yield operation
     except (Unavailable, DeadlineExceeded):
+        # If the node's slots have moved, the caller can continue with their new owners.
         with suppress(Unavailable, DeadlineExceeded):
             newest = yield from fetch_map()
             if not _has_same_owners(newest, router):
                 return newest
         raise
+
     assert operation.router is not None
     return operation.router
 
@@ -111,47 +137,58 @@ def _has_same_owners(first: Router, second: Router) -> bool:
 def clear_at_owners(selector: bytes) -> Procedure[list[DeletePrefixOp]]:
     """Delete the selected keys at all their owners, and return the answered operations."""
     prefix = prefix_of(selector)
-    router = yield from _first_map(prefix)
-    done: list[DeletePrefixOp] = []
-    left = _owners(router, prefix)
-    while left:
-        operation = DeletePrefixOp(left.pop(0), selector, 0)
-        newest = yield from _ask_owner(router, operation)
-        done += [operation] if operation.result is not None else []
-        if not _has_same_owners(newest, router):
-            # Begin again with all members, also those that are done:
+    router = yield from _fetch_router(prefix)
+    answered: list[DeletePrefixOp] = []
+
+    remaining_nodes = _owners_of_prefix(router, prefix)
+    while remaining_nodes:
+        operation = DeletePrefixOp(remaining_nodes.pop(0), selector, cursor=0)
+        newest_router = yield from _ask_owner(router, operation)
+        if operation.result is not None:
+            answered.append(operation)
+
+        if not _has_same_owners(newest_router, router):
+            # Start again with all members, including those that are done:
             # 1. n1 deletes the prefix in the slots that it owns.
             # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
-            # 3. If we only went on with the members that are left, those keys would live on at n1.
-            router = newest
-            left = _owners(newest, prefix)
-    return done
+            # 3. If we only asked the remaining members, those keys would survive at n1.
+            router = newest_router
+            remaining_nodes = _owners_of_prefix(router, prefix)
+    return answered
 
 
-def _owners(router: Router, prefix: bytes) -> list[str]:
+def _owners_of_prefix(router: Router, prefix: bytes) -> list[str]:
+    """Return the members that may own keys with this prefix."""
     if not router.tier_map.serving:
-        raise Unavailable(_NOBODY)
-    if len(slots := slots_with(prefix)) == 1 and (owner := router.owner(slots[0])):
-        return [owner]
+        raise Unavailable(_NO_SERVING_MEMBER)
+
+    slots = slots_with(prefix)
+    if len(slots) == 1:
+        owner = router.owner(slots[0])
+        if owner:
+            return [owner]
     return [member.id for member in router.tier_map.serving]
 
 
 def count_deleted(
-    done: list[DeletePrefixOp], selector: bytes, on_deleted: Callable[[int], object]
+    deletes: list[DeletePrefixOp], selector: bytes, on_deleted: Callable[[int], object]
 ) -> Procedure[None]:
-    """Ask the nodes how many keys a prefix delete has removed, and tell ``on_deleted``.
+    """Ask the nodes how many keys their prefix ``deletes`` have removed, and tell ``on_deleted``.
 
-    ``done`` has the answered deletes. The keys are already gone, so an error only ends the count.
+    The keys are already gone, so an error only ends the count.
     """
-    on_deleted(sum(operation.count.count for operation in done))
+    on_deleted(sum(delete.count.count for delete in deletes))
+
     with suppress(TierclusterError):
-        for first in done:
-            operation = first
-            while operation.count.cursor > 0:
-                operation = DeletePrefixOp(str(first.node), selector, operation.count.cursor)
-                operation.ring_version = first.ring_version
-                yield operation
-                on_deleted(operation.count.count)
+        for delete in deletes:
+            # A positive cursor means that the node has more keys to count.
+            cursor = delete.count.cursor
+            while cursor > 0:
+                next_step = DeletePrefixOp(str(delete.node), selector, cursor)
+                next_step.ring_version = delete.ring_version
+                yield next_step
+                on_deleted(next_step.count.count)
+                cursor = next_step.count.cursor
 
 
 def free_space(until: float) -> Procedure[list[str]]:
@@ -162,11 +199,15 @@ def free_space(until: float) -> Procedure[list[str]]:
     """
     router = yield from fetch_map()
     cursors = {member.id: 0 for member in router.tier_map.up}
+
     while True:
         for node, cursor in cursors.items():
-            yield (operation := NodeOp(Kind.RECLAIM, node, Reclaim(cursor)))
+            operation = NodeOp(Kind.RECLAIM, node, Reclaim(cursor))
+            yield operation
             assert isinstance(operation.result, Count)
             cursors[node] = operation.result.cursor
+
+        # A node that has finished returns the cursor 0.
         cursors = {node: cursor for node, cursor in cursors.items() if cursor}
         if not cursors or monotonic() >= until:
             return list(cursors)
@@ -185,31 +226,46 @@ def namespaces() -> Procedure[Namespaces]:
 
     A scan could not find them, because it covers only one namespace.
     """
-    held = [row for usage in (yield from _usages()) for row in usage.held]
-    names = {row.namespace for row in held if row.namespace is not None}
-    unnamed = sum(row.entries for row in held if row.namespace is None)
-    return Namespaces({name for name in names if not name.startswith(b"\0")}, unnamed)
+    node_usages = yield from _collect_usages()
+    usages = [usage for node_usage in node_usages for usage in node_usage.held]
+
+    names = {usage.namespace for usage in usages if usage.namespace is not None}
+    user_names = {name for name in names if not name.startswith(b"\0")}  # The others are internal.
+    unnamed_entries = sum(usage.entries for usage in usages if usage.namespace is None)
+    return Namespaces(user_names, unnamed_entries)
 
 
-def _usages() -> Procedure[list[NodeUsage]]:
+def _collect_usages() -> Procedure[list[NodeUsage]]:
     """Have each serving member count its namespaces afresh, and return the results."""
-    for _ in range(COUNT_TRIES):  # a failover voids the counts
-        before = (yield from fetch_map()).tier_map
-        for member in before.serving:
+    for _ in range(COUNT_TRIES):
+        router_before = yield from fetch_map()
+        members = router_before.tier_map.serving
+
+        # Start all counts first, so that they run in parallel.
+        for member in members:
             yield NodeOp(Kind.USAGE, member.id, UsageQuery(recount=True))
-        found = []
-        for member in before.serving:
-            found.append((yield from _counted(member.id)))
-        if (yield from fetch_map()).tier_map.ring_version == before.ring_version:
-            return found
+        usages = []
+        for member in members:
+            usage = yield from _wait_for_usage(member.id)
+            usages.append(usage)
+
+        # The counts are valid only if no slot has changed its owner in the meantime.
+        router_after = yield from fetch_map()
+        if _has_same_owners(router_before, router_after):
+            return usages
+
     raise Unavailable("members keep joining and leaving: name the namespaces")
 
 
-def _counted(node: str) -> Procedure[NodeUsage]:
-    until = monotonic() + MAX_COUNT_S
-    while monotonic() < until:
-        yield (ask := NodeOp(Kind.USAGE, node, UsageQuery()))
-        if not (usage := decode_usage(ask.result)).is_counting:
+def _wait_for_usage(node: str) -> Procedure[NodeUsage]:
+    """Poll a node until it has finished counting its namespaces, and return the result."""
+    deadline = monotonic() + MAX_COUNT_S
+    while monotonic() < deadline:
+        query = NodeOp(Kind.USAGE, node, UsageQuery())
+        yield query
+        usage = decode_usage(query.result)
+        if not usage.is_counting:
             return usage
         yield Pause(COUNT_PAUSE_S)
+
     raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name the ones you mean")

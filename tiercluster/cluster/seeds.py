@@ -1,4 +1,4 @@
-"""The addresses by which a client finds its cluster, checked when it is created."""
+"""Parses the addresses (seeds) at which a client looks for its cluster, and its optional proxy."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def proxy_of(seeds: Iterable[str]) -> str:
 def seeds_of(nodes: str | Iterable[str], proxy: str | None) -> Iterable[str]:
     """Check the arguments ``nodes`` and ``proxy``; ValueError says which one is wrong."""
     addresses = parse_nodes(nodes)
-    return addresses if proxy in (None, "") else ProxiedSeeds(addresses, parse_proxy(proxy))
+    if proxy in (None, ""):
+        return addresses
+    return ProxiedSeeds(addresses, parse_proxy(proxy))
 
 
 def parse_proxy(url: object) -> str:
@@ -41,13 +43,16 @@ def parse_proxy(url: object) -> str:
     Raises:
         ValueError: The URL is invalid. The message does not quote it, as it may contain a password.
     """
-    scheme, _, address = url.partition("://") if isinstance(url, str) else ("", "", "")
+    text = url if isinstance(url, str) else ""
+    scheme, _, address = text.partition("://")
     if scheme not in PROXY_SCHEMES:
         raise ValueError(
             "proxy must be a SOCKS5 proxy such as `ssh -D`: expected socks5://HOST:PORT"
         )
+
     try:
-        return join(*split(address.removesuffix("/"), DEFAULT_PROXY_PORT))
+        host, port = split(address.removesuffix("/"), DEFAULT_PROXY_PORT)
+        return join(host, port)
     except ValueError as error:
         raise ValueError(f"proxy: {error}") from None
 
@@ -55,13 +60,14 @@ def parse_proxy(url: object) -> str:
 def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
     """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
     texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
-    found = tuple(dict.fromkeys(_address(text) for text in texts))
-    if not 0 < len(found) <= MAX_SEEDS:
+    addresses = tuple(dict.fromkeys(_parse_address(text) for text in texts))  # no duplicates
+    if not 0 < len(addresses) <= MAX_SEEDS:
         raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
-    return found
+    return addresses
 
 
-def _address(text: str) -> str:
+def _parse_address(text: str) -> str:
     if not isinstance(text, str):
         raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
-    return join(*split(text.strip(), DEFAULT_PORT))
+    host, port = split(text.strip(), DEFAULT_PORT)
+    return join(host, port)
