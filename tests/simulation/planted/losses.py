@@ -99,7 +99,7 @@ def _of_users(plant: Any, seed: int, found: str, *mute: str) -> Bug:
 
 LOSS_BUGS: dict[str, Bug] = {
     "without replicas, only the best in line gets a copy": Bug(
-        set_to(routing, "_in_line", lambda ring, among, passing: ring.best(among, 1)),
+        set_to(routing, "_next_owners", lambda ring, among, unsettled: ring.best(among, 1)),
         0,
         only(LOST),
         has_moves=True,

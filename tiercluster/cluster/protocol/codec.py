@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from io import BytesIO
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import cbor2
 
@@ -50,8 +50,8 @@ from .messages import (
 )
 
 # The valid lengths of a header.
-_OF_REQUEST = 10, 8  # with a recipient, and without
-_OF_REPLY = (7,)
+_REQUEST_HEADER_LENGTHS = 10, 8  # with a recipient, and without
+_REPLY_HEADER_LENGTHS = (7,)
 _DEPTH = 3  # header, fields, list
 _MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
 _SMALL_HEADER_BYTES = 2**17  # such a header decodes in milliseconds, whatever it holds
@@ -68,81 +68,145 @@ _STATUSES = {
 }
 
 
-def encode_request(r: Request) -> list[bytes]:
-    fields = _PACK[type(r.fields)](r.fields)
-    retry: Any = (r.prior, r.began_ms) if r.prior else r.retry
-    if r.slow:
-        retry = (int(r.retry), r.prior, r.began_ms, *r.slow)
-    head = (PROTOCOL, int(r.kind), r.rid, r.map_version, r.deadline_ms, r.client, retry, fields)
-    header = cbor2.dumps(head + r.to, encoders=ENCODERS)
-    return [header, r.body] if r.body else [header]
+class _RetryField(NamedTuple):
+    """What a request's header says about earlier attempts. `Request` explains the fields."""
+
+    is_retry: bool
+    prior: int
+    began_ms: int
+    slow: Slow | None
+
+
+def encode_request(request: Request) -> list[bytes]:
+    """Encode a request as a header frame, followed by a body frame if it has a body."""
+    fields = _PACK[type(request.fields)](request.fields)
+
+    # The retry field has three forms, and the shortest that holds everything is used.
+    retry: Any
+    if request.slow:
+        retry = (int(request.retry), request.prior, request.began_ms, *request.slow)
+    elif request.prior:
+        retry = (request.prior, request.began_ms)
+    else:
+        retry = request.retry
+
+    header_items = (
+        PROTOCOL,
+        int(request.kind),
+        request.rid,
+        request.map_version,
+        request.deadline_ms,
+        request.client,
+        retry,
+        fields,
+    )
+    header = cbor2.dumps(header_items + request.to, encoders=ENCODERS)
+    return [header, request.body] if request.body else [header]
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:
-    _, number, rid, version, deadline, client, retry, plain, *named = _header(frames, _OF_REQUEST)
-    to: Any = tuple(named)  # only ever compared, so items of other types match no node
+    """Decode and validate a request, raising WireError if it is malformed."""
+    header = _decode_header(frames, _REQUEST_HEADER_LENGTHS)
+    _, kind_number, rid, map_version, deadline_ms, client, retry, raw_fields, *recipient = header
+    # The recipient needs no validation: it is only compared, so wrong types match no node.
+    to: Any = tuple(recipient)
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("invalid client id")
-    kind, unpack = _REQUESTS.get(number) or _unknown_kind(number)
+
+    kind, unpack = _REQUESTS.get(kind_number) or _raise_unknown_kind(kind_number)
     try:
-        fields = unpack(plain)
+        fields = unpack(raw_fields)
     except ValueError as error:
         raise WireError(str(error)) from None
     body = frames[1] if len(frames) == 2 else b""
+
     if type(retry) is bool:
         fields.check(len(body))
-        return Request(kind, rid, version, deadline, client, retry, fields, body, to)
-    is_retry, prior, began_ms, slow = _history(retry)
-    fields.check(_body_bytes(kind, slow, body) if slow else len(body))
-    head = kind, rid, version, deadline, client, is_retry
-    return Request(*head, fields, body, to, prior, began_ms, slow)
+        # Hot path: nearly every request ends here, and keyword arguments would slow it down.
+        return Request(kind, rid, map_version, deadline_ms, client, retry, fields, body, to)
+
+    history = _decode_retry_field(retry)
+    body_bytes = _described_body_bytes(kind, history.slow, body) if history.slow else len(body)
+    fields.check(body_bytes)
+    return Request(
+        kind=kind,
+        rid=rid,
+        map_version=map_version,
+        deadline_ms=deadline_ms,
+        client=client,
+        retry=history.is_retry,
+        fields=fields,
+        body=body,
+        to=to,
+        prior=history.prior,
+        began_ms=history.began_ms,
+        slow=history.slow,
+    )
 
 
-def _body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
+def _described_body_bytes(kind: Kind, slow: Slow, body: bytes) -> int:
     """Return the size of the body that a request's fields describe, even if it is left out."""
-    if slow.body_of:
+    if slow.body_of:  # The request reuses the body of an earlier request.
         if body or kind is not Kind.STORE:
             raise WireError("only a store without a body can take that of another")
         return slow.body_bytes
-    if slow.asked_bytes:
+
+    if slow.asked_bytes:  # The request only asks the node to reserve memory for its body.
         if body or slow.asked_bytes > MAX_BODY_BYTES:
             raise WireError("a request can only ask for room for a body that it could bring")
         return slow.asked_bytes
     return len(body)
 
 
-def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
-    """Parse the header field in which a request describes its earlier attempts.
-
-    Return whether it is a retry, the id of an earlier request for the same write, when the first
-    attempt began, and the extra fields for a slow link.
-    """
-    if type(retry) is tuple and all(type(item) is int and not item >> 63 for item in retry):
+def _decode_retry_field(retry: Any) -> _RetryField:
+    """Decode the array in which a request's header describes its earlier attempts."""
+    is_valid = type(retry) is tuple and all(
+        type(item) is int and 0 <= item < 2**63 for item in retry
+    )
+    if is_valid:
         match retry:
             case prior, began_ms if prior:
-                return True, prior, began_ms, None
-            case is_retry, prior, began_ms, *slow if len(slow) == len(Slow._fields):
-                return bool(is_retry or prior), prior, began_ms, Slow(*slow)
+                return _RetryField(is_retry=True, prior=prior, began_ms=began_ms, slow=None)
+            case retry_flag, prior, began_ms, *slow_items if len(slow_items) == len(Slow._fields):
+                is_retry = bool(retry_flag or prior)
+                return _RetryField(is_retry, prior, began_ms, Slow(*slow_items))
     raise WireError("invalid retry field")
 
 
-def encode_reply(r: Reply) -> list[bytes]:
-    fields = _PACK[type(r.fields)](r.fields)
-    head = (PROTOCOL, r.kind + REPLY, r.rid, r.map_version, r.clock_ms, int(r.status), fields)
-    return [cbor2.dumps(head), r.body] if r.body else [cbor2.dumps(head)]
+def encode_reply(reply: Reply) -> list[bytes]:
+    """Encode a reply as a header frame, followed by a body frame if it has a body."""
+    fields = _PACK[type(reply.fields)](reply.fields)
+    header_items = (
+        PROTOCOL,
+        reply.kind + REPLY,
+        reply.rid,
+        reply.map_version,
+        reply.clock_ms,
+        int(reply.status),
+        fields,
+    )
+    header = cbor2.dumps(header_items)
+    return [header, reply.body] if reply.body else [header]
 
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
-    _, number, rid, version, clock, status_number, plain = _header(frames, _OF_REPLY)
-    kind, unpack_result = _REPLIES.get(number) or _unknown_kind(number)
+    """Decode and validate a reply, raising WireError if it is malformed."""
+    header = _decode_header(frames, _REPLY_HEADER_LENGTHS)
+    _, kind_number, rid, map_version, clock_ms, status_number, raw_fields = header
+
+    kind, unpack_result = _REPLIES.get(kind_number) or _raise_unknown_kind(kind_number)
     if type(status_number) is not int or status_number not in _STATUSES:
         raise WireError(f"unknown status {status_number!r:.20}")
     status, unpack_refusal = _STATUSES[status_number]
+
     try:
-        fields = unpack_result(plain) if status is OK else unpack_refusal(plain)
+        fields = unpack_result(raw_fields) if status is OK else unpack_refusal(raw_fields)
     except ValueError as error:
         raise WireError(str(error)) from None
-    return Reply(kind, rid, version, clock, status, fields, frames[1] if len(frames) == 2 else b"")
+    body = frames[1] if len(frames) == 2 else b""
+
+    # Hot path: every reply passes here, and keyword arguments would slow it down.
+    return Reply(kind, rid, map_version, clock_ms, status, fields, body)
 
 
 def values_of(body: bytes, sizes: Sequence[int]) -> list[bytes]:
@@ -158,41 +222,48 @@ def decode_plain(data: bytes) -> Any:
         raise WireError(str(error)) from None
 
 
-def _header(frames: Sequence[bytes], lengths: tuple[int, ...]) -> tuple[Any, ...]:
+def _decode_header(frames: Sequence[bytes], lengths: tuple[int, ...]) -> tuple[Any, ...]:
     """Decode the header of a request or a reply, and validate the fields common to both."""
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
     data = frames[0]
     if len(data) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
         raise WireError("a frame exceeds the size limit")
+
     try:
-        if len(data) > _SMALL_HEADER_BYTES:
+        if len(data) > _SMALL_HEADER_BYTES:  # Count the items before spending time on decoding.
             scan(data, _MAX_ITEMS)
         header = parse(data, _DEPTH)
     except ValueError as error:
         raise WireError(f"invalid header: {error}") from None
+
     if type(header) is tuple and len(header) in lengths:
-        protocol, kind, rid, version, clock = header[:5]
+        protocol, kind, rid, map_version, time_ms = header[:5]
+        # Hot path: the shift checks at once that all three numbers are from 0 to 2**63 - 1.
         if (
-            type(protocol) is type(kind) is type(rid) is type(version) is type(clock) is int
+            type(protocol) is type(kind) is type(rid) is type(map_version) is type(time_ms) is int
             and protocol == PROTOCOL
-            and not (rid | version | clock) >> 63
+            and not (rid | map_version | time_ms) >> 63
         ):
             return header
-    raise _invalid(header, lengths)
+    raise _header_error(header, lengths)
 
 
-def _invalid(header: Any, lengths: tuple[int, ...]) -> WireError:
-    if type(header) is not tuple or not header or type(header[0]) is not int or header[0] < 1:
+def _header_error(header: Any, lengths: tuple[int, ...]) -> WireError:
+    """Build the error that says what is wrong with a header that has failed validation."""
+    protocol = header[0] if type(header) is tuple and header else None
+    if type(protocol) is not int or protocol < 1:
         return WireError("not a header of this protocol")
-    if header[0] != PROTOCOL:
-        if lengths == _OF_REQUEST:
-            return OtherProtocol("the client", header[0], "this node")
-        return OtherProtocol("the node", header[0], "this client")
+
+    if protocol != PROTOCOL:
+        if lengths == _REQUEST_HEADER_LENGTHS:
+            return OtherProtocol("the client", protocol, "this node")
+        return OtherProtocol("the node", protocol, "this client")
+
     if len(header) not in lengths:
         return WireError(f"a header of {len(header)} fields")
     return WireError("a header field is not an integer in range")
 
 
-def _unknown_kind(number: int) -> NoReturn:
+def _raise_unknown_kind(number: int) -> NoReturn:
     raise WireError(f"unknown message kind {number}")

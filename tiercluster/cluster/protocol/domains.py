@@ -1,4 +1,4 @@
-"""Failure domains: how a slot's preference list, and its holders, are spread over zones and hosts.
+"""Spreads the copies of each slot over failure domains: zones, and the hosts within them.
 
     nodes by score     a1 a2 b1 a3 b2 b3      (two hosts, a and b; two copies)
     preference list    a1 b1 a2 b2 a3 b3      the domains take turns
@@ -36,17 +36,18 @@ class _Crowded(NamedTuple):
 class Domains:
     """Spreads the copies of each slot over the zones and hosts of the cluster's nodes."""
 
-    def __init__(self, places: RingEntries) -> None:
-        self._index = {place[0]: index for index, place in enumerate(places)}
-        self._weights = [weight for _, weight, _, _ in places]
-        self._zones = [zone for _, _, zone, _ in places]
-        self._hosts = [host for _, _, _, host in places]
+    def __init__(self, entries: RingEntries) -> None:
+        self._index = {node: index for index, (node, _, _, _) in enumerate(entries)}
+        self._weights = [weight for _, weight, _, _ in entries]
+        self._zones = [zone for _, _, zone, _ in entries]
+        self._hosts = [host for _, _, _, host in entries]
+
         self._zone_of = dict(zip(self._hosts, self._zones, strict=True))
         self._zone_sizes = Counter(self._zones)
         self._host_sizes = Counter(self._hosts)
-        self._hosts_in = Counter(self._zone_of.values())
-        self._zone_weights = _sums(self._zones, self._weights)
-        self._host_weights = _sums(self._hosts, self._weights)
+        self._host_counts_by_zone = Counter(self._zone_of.values())
+        self._zone_weights = _weights_by_domain(self._zones, self._weights)
+        self._host_weights = _weights_by_domain(self._hosts, self._weights)
 
     def choose(self, ranked: list[list[int]], rank: int, room: list[int] | None) -> None:
         """Choose each slot's node at position ``rank``, so that failure domains alternate.
@@ -60,69 +61,102 @@ class Domains:
             room: How many slots each node may take, unless the domains leave no choice; None for no
                 limit.
         """
-        taken = [tuple(sorted([self._hosts[node] for node in order[:rank]])) for order in ranked]
-        known = {hosts: self._crowded(hosts) for hosts in set(taken)}
-        slots = list(zip(map(known.__getitem__, taken), ranked, strict=True))
+        # Find the domains that each slot should avoid. Slots with the same hosts share the result.
+        crowded_by_hosts: dict[tuple[int, ...], _Crowded] = {}
+        slots = []
+        for order in ranked:
+            used_hosts = tuple(sorted([self._hosts[node] for node in order[:rank]]))
+            if used_hosts not in crowded_by_hosts:
+                crowded_by_hosts[used_hosts] = self._crowded_domains(used_hosts)
+            slots.append((crowded_by_hosts[used_hosts], order))
+
         if room is not None:
             self._choose_evenly(slots, rank, room)
             return
-        any_room = [1] * len(self._weights)
+
+        unlimited_room = [1] * len(self._weights)  # It is never counted down.
         for crowded, order in slots:
-            order.insert(rank, order.pop(self._best(order, rank, crowded, any_room)))
+            position = self._first_eligible_position(order, rank, crowded, unlimited_room)
+            order.insert(rank, order.pop(position))
 
     def _choose_evenly(
         self, slots: list[tuple[_Crowded, list[int]]], rank: int, room: list[int]
     ) -> None:
+        """Choose each slot's node at position ``rank``, keeping each node within its ``room``.
+
+        ``slots`` has, for each slot, the domains to avoid and the list of nodes to reorder.
+        """
         # Slots with the least choice go first. Otherwise, with a large zone and two small ones:
         # 1. Slots of one small zone use up the room of the other, though the large one has plenty.
         # 2. The slots of the large zone must go to the small ones all the same, and overload them.
         # The others keep their order, or a slight change of the weights would move many slots.
-        left = Counter(crowded for crowded, _ in slots)
-        total = fsum(self._weights)
-        barred = {crowded: max(TIGHT, self._weight_of(crowded) / total) for crowded in left}
-        for crowded, order in sorted(slots, key=lambda slot: -barred[slot[0]]):
-            at = self._best(order, rank, crowded, room)
-            if not at:
-                self._share_out(left[crowded], order[rank:], crowded, room)
-                at = self._best(order, rank, crowded, room)
-            order.insert(rank, order.pop(at))
-            room[order[rank]] -= 1
-            left[crowded] -= 1
+        remaining_slots = Counter(crowded for crowded, _ in slots)
+        total_weight = fsum(self._weights)
+        excluded_share = {
+            crowded: max(TIGHT, self._weight_of(crowded) / total_weight)
+            for crowded in remaining_slots
+        }
+        least_choice_first = sorted(slots, key=lambda slot: excluded_share[slot[0]], reverse=True)
 
-    def _best(self, order: list[int], rank: int, crowded: _Crowded, room: list[int]) -> int:
+        for crowded, order in least_choice_first:
+            position = self._first_eligible_position(order, rank, crowded, room)
+            if not position:  # All eligible nodes are full.
+                self._grant_more_room(remaining_slots[crowded], order[rank:], crowded, room)
+                position = self._first_eligible_position(order, rank, crowded, room)
+
+            order.insert(rank, order.pop(position))
+            room[order[rank]] -= 1
+            remaining_slots[crowded] -= 1
+
+    def _first_eligible_position(
+        self, order: list[int], rank: int, crowded: _Crowded, room: list[int]
+    ) -> int:
         """Return the first index in ``order``, from ``rank`` on, whose node may take the slot.
 
         The node must have ``room`` left, and be outside the ``crowded`` zones and hosts. The result
         is 0 if there is no such node.
         """
         zones, hosts = crowded
-        for at in range(rank, len(order)):
-            node = order[at]
+        for position in range(rank, len(order)):
+            node = order[position]
             if room[node] > 0 and self._zones[node] not in zones and self._hosts[node] not in hosts:
-                return at
+                return position
         return 0
 
-    def _share_out(self, slots: int, nodes: list[int], crowded: _Crowded, room: list[int]) -> None:
+    def _grant_more_room(
+        self, slots: int, nodes: list[int], crowded: _Crowded, room: list[int]
+    ) -> None:
         """Set quotas in ``room``, so that the nodes can take ``slots`` more slots in all.
 
         The quotas follow the nodes' weights. Nodes in ``crowded`` zones and hosts are left out.
         """
         zones, hosts = crowded
-        nodes = [n for n in nodes if self._zones[n] not in zones and self._hosts[n] not in hosts]
-        total = fsum(self._weights[node] for node in nodes)
-        for node in nodes:
-            room[node] = ceil(slots * self._weights[node] / total)
+        eligible = [
+            node
+            for node in nodes
+            if self._zones[node] not in zones and self._hosts[node] not in hosts
+        ]
+        total_weight = fsum(self._weights[node] for node in eligible)
+        for node in eligible:
+            room[node] = ceil(slots * self._weights[node] / total_weight)
 
-    def _crowded(self, taken: tuple[int, ...]) -> _Crowded:
+    def _crowded_domains(self, used_hosts: tuple[int, ...]) -> _Crowded:
         """Return the zones and hosts to avoid for a slot's next copy.
 
-        ``taken`` lists the hosts of the nodes that were already chosen for the slot.
+        ``used_hosts`` lists the hosts of the nodes that were already chosen for the slot.
         """
-        zone_of = self._zone_of
-        zones = _ahead([zone_of[host] for host in taken], self._zone_sizes, len(self._zone_sizes))
-        elsewhere = [host for host in taken if zone_of[host] not in zones]
-        count = len(zone_of) - sum(self._hosts_in[zone] for zone in zones)
-        return _Crowded(zones, _ahead(elsewhere, self._host_sizes, count))
+        used_zones = [self._zone_of[host] for host in used_hosts]
+        zones = _overused_domains(used_zones, self._zone_sizes, domain_count=len(self._zone_sizes))
+
+        # Hosts matter only in the zones that remain.
+        remaining_used_hosts = [host for host in used_hosts if self._zone_of[host] not in zones]
+        remaining_host_count = len(self._zone_of) - sum(
+            self._host_counts_by_zone[zone] for zone in zones
+        )
+        hosts = _overused_domains(
+            remaining_used_hosts, self._host_sizes, domain_count=remaining_host_count
+        )
+        return _Crowded(zones, hosts)
 
     def _weight_of(self, crowded: _Crowded) -> float:
         zones = [self._zone_weights[zone] for zone in crowded.zones]
@@ -138,33 +172,40 @@ class Domains:
         # 1. Of the list a1 b1 a2 b2, b1 is out. Only a1 and b2 would hold the slot.
         # 2. a1 dies. The owner is the first that serves: a2, which has nothing.
         nodes = [self._index[node] for node in first]
-        ends = [copies]
+        needed_count = copies
         for domain_of in (self._zones, self._hosts):
             domains = [domain_of[node] for node in nodes]
-            ends += [domains.index(domain) + 1 for domain in list(dict.fromkeys(domains))[:copies]]
-        return max(ends)
+            distinct_domains = list(dict.fromkeys(domains))
+            for domain in distinct_domains[:copies]:
+                # The holders must extend to the first node in this domain.
+                needed_count = max(needed_count, domains.index(domain) + 1)
+        return needed_count
 
 
-def _ahead(turns: list[int], sizes: Mapping[int, int], domains: int) -> frozenset[int]:
+def _overused_domains(
+    chosen: list[int], sizes: Mapping[int, int], domain_count: int
+) -> frozenset[int]:
     """Return the zones or hosts (domains) to skip, so that copies are spread evenly.
 
     A domain is skipped if all its nodes are used, or if it was chosen more often than a domain that
     still has unused nodes.
 
     Args:
-        turns: The domain of each node chosen so far.
+        chosen: The domain of each node chosen so far.
         sizes: The number of nodes in each domain.
-        domains: The total number of domains.
+        domain_count: The total number of domains.
     """
-    had = set(turns)
-    if len(had) < domains:
-        return frozenset(had)
-    counts = {domain: count for domain in had if (count := turns.count(domain)) < sizes[domain]}
-    least = min(counts.values())
-    return frozenset([domain for domain in had if counts.get(domain) != least])
+    use_counts = Counter(chosen)
+    if len(use_counts) < domain_count:  # Some domain is still unused, so skip all the used ones.
+        return frozenset(use_counts)
+
+    not_full = {domain: count for domain, count in use_counts.items() if count < sizes[domain]}
+    fewest_uses = min(not_full.values())
+    least_used = {domain for domain, count in not_full.items() if count == fewest_uses}
+    return frozenset(use_counts.keys() - least_used)
 
 
-def _sums(domains: list[int], weights: list[float]) -> dict[int, float]:
+def _weights_by_domain(domains: list[int], weights: list[float]) -> dict[int, float]:
     """Add up the weights by domain. Unlike `sum`, `fsum` agrees across Python versions."""
     grouped = defaultdict[int, list[float]](list)
     for domain, weight in zip(domains, weights, strict=True):

@@ -1,4 +1,4 @@
-"""Messages on a direct connection: the sizes of header and body, then both.
+"""Frames messages on a direct TCP connection: the sizes of header and body, followed by both.
 
 ZeroMQ has a framing of its own; this one is for the connections without it. With keys they have
 TLS, and the client sends the token of its `Ticket` before the first message.
@@ -19,7 +19,7 @@ BEGUN_BYTES = 8 * 1024  # a large body's buffer is allocated once this much of i
 TOKEN_BYTES = 72
 
 _SIZES = struct.Struct("<II")
-_PREFIX = _SIZES.size
+_PREFIX_BYTES = _SIZES.size
 _TICKET = struct.Struct(f"<H32s{TOKEN_BYTES}s")
 
 
@@ -74,8 +74,9 @@ class Body:
 
     def __init__(self, header: bytes, size: int) -> None:
         self.header = header
-        self.size = self.missing = size
-        keep_pages_for_copy(size)  # decoding makes one
+        self.size = size
+        self.missing = size
+        keep_pages_for_copy(size)  # Decoding the body will copy it.
         # Unlike a bytearray, a BytesIO gives its memory away without a copy, once no view is left.
         self._buffer = BytesIO(uncleared(bytes, size))
 
@@ -102,17 +103,17 @@ class FrameReader:
     follow the body.
     """
 
-    __slots__ = ("_kept", "_needed", "body")
+    __slots__ = ("_buffered", "_needed_bytes", "body")
 
     def __init__(self) -> None:
-        self._kept = bytearray()
-        self._needed = _PREFIX  # bytes to keep before anything more can be done
+        self._buffered = bytearray()
+        self._needed_bytes = _PREFIX_BYTES  # bytes to keep before anything more can be done
         self.body: Body | None = None
 
     @property
     def held_bytes(self) -> int:
         body = self.body
-        return len(self._kept) if body is None else len(body.header) + body.size
+        return len(self._buffered) if body is None else len(body.header) + body.size
 
     @property
     def begun_bytes(self) -> int:
@@ -125,50 +126,62 @@ class FrameReader:
         Raises:
             WireError: A size exceeds its limit. The connection is then unusable.
         """
-        if (body := self.body) is not None:
-            rest = body.fill(data)
+        body = self.body
+        if body is not None:  # The data continues a large body.
+            surplus = body.fill(data)
             if body.missing:
                 return []
             self.body = None
-            return [body.frames(), *self._split(rest)]
-        if self._kept:
-            self._kept += data
-            if len(self._kept) < self._needed:
+            return [body.frames(), *self._split(surplus)]
+
+        if self._buffered:  # The data continues a buffered message.
+            self._buffered += data
+            if len(self._buffered) < self._needed_bytes:
                 return []
-            kept, self._kept = self._kept, bytearray()
-            return self._split(memoryview(kept))
-        if len(data) > _PREFIX:  # usually exactly one small message
-            header, body = _SIZES.unpack_from(data)
-            middle = _PREFIX + header
-            if middle + body == len(data) <= MAX_HEADER_BYTES and header:
-                return [[data[_PREFIX:middle], data[middle:]] if body else [data[_PREFIX:]]]
+            buffered, self._buffered = self._buffered, bytearray()
+            return self._split(memoryview(buffered))
+
+        # Hot path: the data is usually exactly one small message.
+        if len(data) > _PREFIX_BYTES:
+            header_bytes, body_bytes = _SIZES.unpack_from(data)
+            body_start = _PREFIX_BYTES + header_bytes
+            if header_bytes and body_start + body_bytes == len(data) <= MAX_HEADER_BYTES:
+                if body_bytes:
+                    return [[data[_PREFIX_BYTES:body_start], data[body_start:]]]
+                return [[data[_PREFIX_BYTES:]]]
         return self._split(data)
 
     def _split(self, data: bytes | memoryview) -> list[list[bytes]]:
+        """Return the frames of the complete messages in ``data``, and keep the rest for later."""
         messages: list[list[bytes]] = []
-        at = 0
+        offset = 0
         size = len(data)
-        needed = _PREFIX
-        while size - at >= _PREFIX:
-            header, body = _SIZES.unpack_from(data, at)
-            if not 0 < header <= MAX_HEADER_BYTES or body > MAX_BODY_BYTES:
+        needed_bytes = _PREFIX_BYTES  # of the current message, before it can be processed
+
+        while size - offset >= _PREFIX_BYTES:
+            header_bytes, body_bytes = _SIZES.unpack_from(data, offset)
+            if not 0 < header_bytes <= MAX_HEADER_BYTES or body_bytes > MAX_BODY_BYTES:
                 raise WireError("a frame exceeds the size limit")
-            start = at + _PREFIX
-            needed = _PREFIX + header + body
-            middle = start + header
-            if size - at < needed:
-                if body >= LARGE_BYTES:
-                    needed = _PREFIX + header + BEGUN_BYTES
-                if size - at >= needed:
-                    self.body = Body(bytes(data[start:middle]), body)
-                    self.body.fill(memoryview(data)[middle:])
+            header_start = offset + _PREFIX_BYTES
+            body_start = header_start + header_bytes
+            needed_bytes = _PREFIX_BYTES + header_bytes + body_bytes
+
+            if size - offset < needed_bytes:  # The message is incomplete.
+                # A large body gets its own buffer as soon as its beginning has arrived.
+                if body_bytes >= LARGE_BYTES:
+                    needed_bytes = _PREFIX_BYTES + header_bytes + BEGUN_BYTES
+                if size - offset >= needed_bytes:
+                    self.body = Body(bytes(data[header_start:body_start]), body_bytes)
+                    self.body.fill(memoryview(data)[body_start:])
                     return messages
                 break
-            at += needed
-            head = bytes(data[start:middle])
-            messages.append([head, bytes(data[middle:at])] if body else [head])
-            needed = _PREFIX
-        if at < size:
-            self._kept += data[at:] if at else data
-            self._needed = needed
+
+            offset += needed_bytes
+            header = bytes(data[header_start:body_start])
+            messages.append([header, bytes(data[body_start:offset])] if body_bytes else [header])
+            needed_bytes = _PREFIX_BYTES
+
+        if offset < size:
+            self._buffered += data[offset:] if offset else data
+            self._needed_bytes = needed_bytes
         return messages

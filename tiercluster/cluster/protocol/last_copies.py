@@ -1,9 +1,9 @@
-"""Whether a drain or a removal would lose the last copy of a costly value. Pure.
+"""Checks whether draining a disk or removing a node would lose the last copy of a costly value.
 
 The state machine cannot judge that, because the map has no counts. So whoever proposes the command
 does, from these counters in the members' statuses (docs/design/failover.md#health):
 
-    values_at_risk     costly or much-read values on the member that have too few copies
+    values_at_risk     costly or frequently read values on the member that have too few copies
     last_copies        those that no other member is known to have; all of them without replicas
     last_copy_bytes    the room that they take
     rows_too_large     how many of them are too large for the disks of their other holders
@@ -38,7 +38,7 @@ from tiercluster.tiermap import (
 from .node_status import NodeStatus
 
 StatusOf = Callable[[str], NodeStatus | None]  # by member id
-_Count = Callable[[Member, str], int]
+_ReadCounter = Callable[[Member, str], int]
 
 
 def refuse_loss(command: Command, tier_map: TierMap, status_of: StatusOf) -> None:
@@ -46,8 +46,11 @@ def refuse_loss(command: Command, tier_map: TierMap, status_of: StatusOf) -> Non
 
     That is the only copy of a value that took long to compute, or is often read.
     """
-    is_checked = isinstance(command, Drain | RemoveNode) and not command.force
-    if is_checked and (loss := loss_by(command, tier_map, status_of)):
+    if not isinstance(command, Drain | RemoveNode) or command.force:
+        return
+
+    loss = loss_by(command, tier_map, status_of)
+    if loss:
         raise Refused(f"{loss}; --force overrides this")
 
 
@@ -65,23 +68,27 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
     after = apply(MapState(tier_map), command)
     if after.outcomes[-1].code is not OutcomeCode.DONE:
         return ""
-    ask = cache(status_of)
+
+    cached_status_of = cache(status_of)
 
     def count(member: Member, counter: str) -> int:
-        status = ask(member.id) if member.state is NodeState.UP else None
+        status = cached_status_of(member.id) if member.state is NodeState.UP else None
         return status.count(counter) if status else 0
 
-    named = [m for m in tier_map.present if m.id in (command.node, *command.along)]
+    affected_ids = (command.node, *command.along)
+    affected = [member for member in tier_map.present if member.id in affected_ids]
     if isinstance(command, RemoveNode):
+        # Report the first loss that applies.
         return (
-            kept_by_stopped(named)
-            or _unless_handed_over(named, count)
-            or _of_last_replicas(tier_map, after.map, count)
+            kept_by_stopped(affected)
+            or _describe_removal_loss(affected, count)
+            or _describe_replica_loss(tier_map, after.map, count)
         )
-    leaving = [m for m in named if m.tier(Tier.COLD).admin is not AdminState.OUT]
+
     if Tier.COLD not in command.tiers:
         return ""
-    return kept_by_stopped(leaving) or _of_drain(leaving, after.map, count)
+    leaving = [member for member in affected if member.tier(Tier.COLD).admin is not AdminState.OUT]
+    return kept_by_stopped(leaving) or _describe_drain_loss(leaving, after.map, count)
 
 
 def kept_by_stopped(members: Sequence[Member]) -> str:
@@ -103,23 +110,27 @@ def costly_values(count: int) -> str:
     return f"{count:,} costly or much-read value{'' if count == 1 else 's'}"
 
 
-def _last_copies(leaving: Sequence[Member], count: _Count) -> str:
+def _describe_last_copies(leaving: Sequence[Member], count: _ReadCounter) -> str:
     """Return the start of a warning that leaving nodes have the only copies of some values.
 
     The result is empty if no leaving node reports such values.
     """
-    found = {m.id: number for m in leaving if (number := count(m, "last_copies"))}
-    if not found:
+    counts = {member.id: count(member, "last_copies") for member in leaving}
+    nodes = [node for node, last_copies in counts.items() if last_copies]
+    if not nodes:
         return ""
-    return f"{listed(found)} may have the last copy of {costly_values(sum(found.values()))}"
+    return f"{listed(nodes)} may have the last copy of {costly_values(sum(counts.values()))}"
 
 
-def _unless_handed_over(leaving: Sequence[Member], count: _Count) -> str:
-    last = _last_copies(leaving, count)
-    return last and f"{last}, and --force does not wait for another"
+def _describe_removal_loss(leaving: Sequence[Member], count: _ReadCounter) -> str:
+    """Return a warning if the nodes to be removed still have last copies; empty if none."""
+    warning = _describe_last_copies(leaving, count)
+    if not warning:
+        return ""
+    return f"{warning}, and --force does not wait for another"
 
 
-def _of_last_replicas(before: TierMap, after: TierMap, count: _Count) -> str:
+def _describe_replica_loss(before: TierMap, after: TierMap, count: _ReadCounter) -> str:
     """Return a warning if a change of the map leaves too few nodes to keep replicas.
 
     Such a cluster drops its replicas, even of values that their owner lacks. The result is empty if
@@ -133,36 +144,57 @@ def _of_last_replicas(before: TierMap, after: TierMap, count: _Count) -> str:
     return f"a two-node cluster keeps no replicas, and those may be all of {costly_values(at_risk)}"
 
 
-def _of_drain(leaving: Sequence[Member], after: TierMap, count: _Count) -> str:
+def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _ReadCounter) -> str:
     """Describe the loss that draining these members' disks would cause; empty if none.
 
     A drain moves last copies to other disks, whatever they evict there. So it is safe only if those
     disks have enough space that is free or taken by cheap values.
     """
-    if not (last := _last_copies(leaving, count)):
+    warning = _describe_last_copies(leaving, count)
+    if not warning:
         return ""
-    if not all(m.tier(Tier.COLD).is_readable and not m.tier(Tier.COLD).suspect for m in leaving):
-        return f"{last}, on a disk that cannot be read now: bring it back first"
-    names = {member.id for member in leaving}
-    takers = [m for m in after.serving if m.id not in names and has_working_disk(m)]
-    has_stand_ins = names <= after.unplaced
-    is_whole = not any(m.has_usable for m in after.members if m.id in names)
-    if not takers or not (has_stand_ins or is_whole):
-        return f"{last}, and no other disk can take over: add a node, or repair a disk, first"
+
+    disks = [member.tier(Tier.COLD) for member in leaving]
+    if any(disk.suspect or not disk.is_readable for disk in disks):
+        return f"{warning}, on a disk that cannot be read now: bring it back first"
+
+    # The values move only if other disks stand in for these, or if the nodes give up their keys.
+    leaving_ids = {member.id for member in leaving}
+    has_stand_ins = leaving_ids <= after.unplaced
+    still_serve = any(member.has_usable for member in after.members if member.id in leaving_ids)
+    receivers = [
+        member
+        for member in after.serving
+        if member.id not in leaving_ids and has_working_disk(member)
+    ]
+    if not receivers or (still_serve and not has_stand_ins):
+        return f"{warning}, and no other disk can take over: add a node, or repair a disk, first"
+
     size_bytes = sum(count(member, "last_copy_bytes") for member in leaving)
-    spare = [count(member, "spare_bytes") for member in takers]
-    if after.copies == 1:  # each remaining member gets a share by its weight
-        weight = sum(member.weight for member in takers)
-        pairs = zip(takers, spare, strict=True)
-        has_room = all(size_bytes * m.weight / weight <= room for m, room in pairs)
-    else:  # they go wherever there is room
-        has_room = size_bytes <= sum(spare)
-    if not has_room:
+    spare_bytes = [count(member, "spare_bytes") for member in receivers]
+    if not _has_room(size_bytes, receivers, spare_bytes, after.copies):
         advice = "add a node, or increase --cold, first"
-        return f"{last}, and other disks would have to evict as costly ones for them: {advice}"
-    # Without stand-ins they go to their other holders, which may be the full ones.
-    is_refused = size_bytes > min(spare) or any(count(m, "rows_too_large") for m in leaving)
-    if after.copies > 1 and not has_stand_ins and is_refused:
+        return f"{warning}, and other disks would have to evict as costly ones for them: {advice}"
+
+    # Without stand-ins, the values go to their other holders, which may be the fullest nodes.
+    has_oversized_rows = any(count(member, "rows_too_large") for member in leaving)
+    may_be_refused = size_bytes > min(spare_bytes) or has_oversized_rows
+    if after.copies > 1 and not has_stand_ins and may_be_refused:
         advice = f"run `tiercluster tier drain {leaving[0].id}/cold --wait` first"
-        return f"{last}, and their other holders have no room: {advice}, which uses other disks"
+        return f"{warning}, and their other holders have no room: {advice}, which uses other disks"
     return ""
+
+
+def _has_room(
+    size_bytes: int, receivers: Sequence[Member], spare_bytes: Sequence[int], copies: int
+) -> bool:
+    """Return whether the receivers, with the ``spare_bytes`` of each, can take ``size_bytes``."""
+    if copies > 1:  # The values go wherever there is room.
+        return size_bytes <= sum(spare_bytes)
+
+    # Without replicas, each receiver gets a share in proportion to its weight.
+    total_weight = sum(member.weight for member in receivers)
+    return all(
+        size_bytes * member.weight / total_weight <= room_bytes
+        for member, room_bytes in zip(receivers, spare_bytes, strict=True)
+    )

@@ -213,21 +213,25 @@ def _joined_keys(most: int) -> Form:
         return joined if joined.count(_BETWEEN_KEYS) + 1 == len(keys) else keys
 
     def unpack(plain: Any) -> tuple[bytes, ...]:
-        if type(plain) is bytes and _BETWEEN not in plain:
+        """Split a received field into its keys, and validate them."""
+        if type(plain) is bytes and _BETWEEN not in plain:  # a single key
             return (_unpack_key(plain),)
+
+        # A key's first byte gives the length of its namespace.
         if type(plain) is bytes:
             keys = tuple(plain.split(_BETWEEN_KEYS, most))
-            is_alike = plain.count(_BETWEEN_KEYS + plain[:1]) == len(keys) - 1
+            have_same_first_byte = plain.count(_BETWEEN_KEYS + plain[:1]) == len(keys) - 1
         elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):
             keys = plain
-            is_alike = len(set(map(_FIRST_BYTE, keys))) == 1
+            have_same_first_byte = len(set(map(_FIRST_BYTE, keys))) == 1
         else:
             raise WireError("invalid field of keys")
         if len(keys) > most:
             raise WireError(f"this message has at most {most} keys")
+
         # If all namespaces are equally long, it is enough to check the shortest and longest key.
         by_size = sorted(keys, key=len)
-        to_check = (by_size[0], by_size[-1]) if is_alike else keys
+        to_check = (by_size[0], by_size[-1]) if have_same_first_byte else keys
         for key in to_check:
             _unpack_key(key)
         return keys
@@ -337,10 +341,13 @@ def _pack_logs(logs: Sequence[SlotHistory]) -> Any:
     """
     if not logs:
         return b""
+
+    # Group the logs that are equal apart from their slot and their keys.
     groups: dict[SlotHistory, list[tuple[int, list[Int64s]]]] = {}
     for log in logs:
-        common = _with_keys(log, 0, [()] * len(log.intervals))
-        groups.setdefault(common, []).append((log.slot, [keys for _, keys, _ in log.intervals]))
+        common_part = _with_keys(log, 0, [()] * len(log.intervals))
+        keys_by_interval = [keys for _, keys, _ in log.intervals]
+        groups.setdefault(common_part, []).append((log.slot, keys_by_interval))
     return _GROUPED_LOGS.plain([*groups.items()])
 
 
@@ -701,7 +708,7 @@ class Get(Fields):
     """A request for the values of some keys.
 
     Attributes:
-        meta: Also return each entry's version, TTL and place.
+        meta: Also return each entry's version and TTL, and where it was found.
         at_once: Answer from memory only, leaving out values that would need a wait.
         claims: Empty, or a token for each key. A missing key whose token is not 0 gets a
             `claim_placeholder`, if the sender could write the key now. The request still counts as
@@ -749,19 +756,25 @@ class Store(Fields):
     attached_ttls: Ttls = ()
 
     def check(self, body_bytes: int) -> None:
-        count = len(self.keys)
-        ttls = len(self.ttls)
-        if not count == len(self.sizes) == len(self.flags) or not ttls or ttls not in (1, count):
+        """Raise WireError unless the lists match each other and the size of the body."""
+        key_count = len(self.keys)
+        ttl_count = len(self.ttls)
+        has_valid_ttls = ttl_count > 0 and ttl_count in (1, key_count)
+        if not (key_count == len(self.sizes) == len(self.flags) and has_valid_ttls):
             raise WireError("a store whose lists differ in length")
+
         if not _add_up(self.sizes, body_bytes):
             raise WireError("a store whose sizes do not match its body")
         if body_bytes > MAX_VALUE_BYTES:
             raise WireError(f"a store has at most {MAX_VALUE_BYTES} bytes of values")
-        if len(self.versions) != (count if self.mode == _CAS else 0):
+
+        expected_version_count = key_count if self.mode == _CAS else 0
+        if len(self.versions) != expected_version_count:
             raise WireError("a store has a version for each key if it is a CAS, else none")
+
         if self.attached_keys:
-            lengths = map(len, (self.attached_keys, self.attached_values, self.attached_ttls))
-            if self.mode == Mode.SET or set(lengths) != {count}:
+            lengths = {len(self.attached_keys), len(self.attached_values), len(self.attached_ttls)}
+            if self.mode == Mode.SET or lengths != {key_count}:
                 raise WireError("only a conditional store has attachments, one for each key")
 
 
@@ -1168,6 +1181,7 @@ class Replicate(Fields):
     logs: SlotHistories = ()  # they are applied before the ops
 
     def check(self, body_bytes: int) -> None:
+        """Raise WireError unless the lists match each other and the size of the body."""
         count = len(self.keys)
         if set(map(len, (self.kinds, self.versions, self.sizes, self.flags, self.ttls))) != {count}:
             raise WireError("a replicate whose lists differ in length")
@@ -1177,10 +1191,12 @@ class Replicate(Fields):
             raise WireError("a replicate with an unknown kind or invalid version")
         if len(self.idempotency_keys) not in (0, count * IDEMPOTENCY_KEY_BYTES):
             raise WireError("a replicate whose idempotency keys do not match")
+
         if self.kept or self.kept_spans or self.kept_ttls:
-            counts = self.kept_spans[3::4]
-            is_whole = len(self.kept_spans) % 4 == 0
-            if not (is_whole and _add_up(counts, len(self.kept))):
+            # Each span is four numbers, of which the last is its count of versions.
+            version_counts = self.kept_spans[3::4]
+            are_spans_complete = len(self.kept_spans) % 4 == 0
+            if not (are_spans_complete and _add_up(version_counts, len(self.kept))):
                 raise WireError("a replicate whose kept versions do not match their spans")
             if len(self.kept) != len(self.kept_ttls):
                 raise WireError("a replicate whose kept versions do not match their times")
@@ -1533,7 +1549,7 @@ class Request:
         """Return a request from one member to another. It has no deadline and no client."""
         if kind is _PEER_CLUSTER:  # it asks who has this address now
             to = ANY_MEMBER
-        # Keywords would slow down every replicated write.
+        # Hot path: keywords would slow down every replicated write.
         return Request(kind, rid, map_version, 0, NO_CLIENT, False, fields, body, to)  # noqa: FBT003
 
 

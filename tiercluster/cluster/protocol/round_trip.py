@@ -1,6 +1,6 @@
-"""The round trip to a member, from which every wait for the network is derived. Pure.
+"""Estimates the round-trip time to a member, from which all network timeouts are derived.
 
-Each such wait is what it would be on a LAN, plus `RoundTrip.slack_s`. The estimate is that of
+Each timeout is what it would be on a LAN, plus `RoundTrip.slack_s`. The estimate is that of
 V. Paxson et al.: Computing TCP's Retransmission Timer. RFC 6298, 2011.
 """
 
@@ -31,7 +31,10 @@ class RoundTrip:
     __slots__ = ("_is_measured", "_variation_s", "least_s", "slack_s", "smoothed_s")
 
     def __init__(self) -> None:
-        self.least_s = self.smoothed_s = self._variation_s = self.slack_s = 0.0
+        self.least_s = 0.0
+        self.smoothed_s = 0.0
+        self.slack_s = 0.0
+        self._variation_s = 0.0
         self._is_measured = False
 
     def guess(self, seconds: float) -> None:
@@ -48,10 +51,14 @@ class RoundTrip:
         short one restarts the estimate.
         """
         self.least_s = min(self.least_s or seconds, seconds)
-        if not self._is_measured or seconds < self.smoothed_s / 2:
+
+        should_restart = not self._is_measured or seconds < self.smoothed_s / 2
+        if should_restart:
             self._is_measured = True
-            self._update(seconds, seconds / 2)
+            self._update(smoothed_s=seconds, variation_s=seconds / 2)
             return
+
+        # Update the moving averages as in RFC 6298, section 2.3.
         error_s = min(seconds, 2 * self._timeout_s) - self.smoothed_s
         variation_s = (1 - BETA) * self._variation_s + BETA * abs(error_s)
         self._update(self.smoothed_s + ALPHA * error_s, variation_s)

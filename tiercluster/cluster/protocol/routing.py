@@ -25,6 +25,7 @@ from functools import lru_cache
 from itertools import chain, islice
 from math import ceil, fsum, log
 from types import MappingProxyType
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -84,8 +85,12 @@ class Ring:
         Raises:
             ValueError: An id is repeated, or a weight is not positive.
         """
-        self.nodes: RingEntries = tuple(sorted([(*n, 0, 0) if len(n) == 2 else n for n in nodes]))
-        if len({node for node, _, _, _ in self.nodes}) < len(self.nodes):
+        # A pair has no zone and no host, which is written as 0.
+        entries = [(*entry, 0, 0) if len(entry) == 2 else entry for entry in nodes]
+        self.nodes: RingEntries = tuple(sorted(entries))
+
+        node_ids = {node for node, _, _, _ in self.nodes}
+        if len(node_ids) < len(self.nodes):
             raise ValueError("a node appears twice in the ring")
         if not all(weight > 0 for _, weight, _, _ in self.nodes):
             raise ValueError("a weight in the ring is not above 0")
@@ -101,7 +106,7 @@ class Ring:
 
     def preference(self, slot: int) -> tuple[str, ...]:
         """Return all nodes in the order in which the slot prefers them."""
-        return _choices(self.nodes)[slot]
+        return _preference_lists(self.nodes)[slot]
 
     def owners(self, serving: Iterable[str]) -> tuple[str | None, ...]:
         """Return each slot's most preferred node among ``serving``; None if there is none."""
@@ -115,9 +120,10 @@ class Ring:
         service, keep their positions but do not count, so the next nodes stand in for them.
         """
         among = frozenset(among)
-        if uncounted := among.intersection(unplaced):
+        uncounted = among.intersection(unplaced)
+        if uncounted:
             return _with_stand_ins(self.nodes, among, count, uncounted)
-        return _best(self.nodes, among, count)
+        return _best_nodes(self.nodes, among, count)
 
 
 def ring_of(tier_map: TierMap) -> Ring:
@@ -126,7 +132,7 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 
 @lru_cache(CACHED_RINGS)
-def _choices(nodes: RingEntries) -> Choices:
+def _preference_lists(nodes: RingEntries) -> Choices:
     """Compute, for every slot, the order in which the nodes are preferred to store it.
 
     The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
@@ -134,19 +140,27 @@ def _choices(nodes: RingEntries) -> Choices:
     """
     if not nodes:
         return ((),) * SLOTS
-    names = [n[0] for n in nodes]
-    weights = [n[1] for n in nodes]
-    scores = zip(*_columns(nodes), strict=True)
-    ranked = [sorted(range(len(nodes)), key=row.__getitem__, reverse=True) for row in scores]
-    total = sum(weights)
+    names = [name for name, _, _, _ in nodes]
+    weights = [weight for _, weight, _, _ in nodes]
+
+    # For each slot, list the indices of the nodes from the best score to the worst.
+    scores_by_slot = zip(*_scores_by_node(nodes), strict=True)
+    indices = range(len(nodes))
+    ranked = [sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot]
+
+    # Settle the first choice of all slots, then the second choice, and so on.
+    total_weight = sum(weights)
+    quotas = [ceil(SLOTS * SPARE * weight / total_weight) for weight in weights]
     domains = _domains(nodes)
-    fair = [ceil(SLOTS * SPARE * weight / total) for weight in weights]
-    for rank in range(min(SPREAD if domains else LEVELLED, len(nodes))):
-        if domains and rank:
-            domains.choose(ranked, rank, list(fair) if rank < LEVELLED else None)
+    adjusted_ranks = SPREAD if domains else LEVELLED
+    for rank in range(min(adjusted_ranks, len(nodes))):
+        if domains and rank > 0:
+            room = list(quotas) if rank < LEVELLED else None
+            domains.choose(ranked, rank, room)
         else:
-            _choose(_least_choice_first(ranked, rank, weights), rank, list(fair))
-    return tuple([tuple([names[i] for i in order]) for order in ranked])
+            _fill_rank(_least_choice_first(ranked, rank, weights), rank, room=list(quotas))
+
+    return tuple([tuple([names[index] for index in order]) for order in ranked])
 
 
 @lru_cache(CACHED_RINGS)
@@ -155,27 +169,27 @@ def _domains(nodes: RingEntries) -> Domains | None:
     return Domains(nodes) if any(host for _, _, _, host in nodes) else None
 
 
-def _columns(nodes: RingEntries) -> Iterable[Sequence[float]]:
+def _scores_by_node(nodes: RingEntries) -> Iterable[Sequence[float]]:
     """Yield each node's rendezvous scores for all slots."""
     has_equal_weights = len({weight for _, weight, _, _ in nodes}) == 1
     for node, weight, _, _ in nodes:
-        drawn = _drawn(node, SLOTS)
-        if has_equal_weights:  # the score grows with u, so the hashes give the same order
-            yield drawn
+        hashes = _slot_hashes(node, SLOTS)
+        if has_equal_weights:  # The score grows with the hash, so the hashes give the same order.
+            yield hashes
         else:
-            yield [-weight / log((h + 0.5) / 2**52) for h in drawn]
+            # The score is -weight / ln(u), where u is the 52-bit hash scaled to between 0 and 1.
+            yield [-weight / log((slot_hash + 0.5) / 2**52) for slot_hash in hashes]
 
 
 @lru_cache(MAX_MEMBERS)
-def _drawn(node: str, slots: int) -> Sequence[float]:
+def _slot_hashes(node: str, slots: int) -> Sequence[float]:
     """Return the node's pseudo-random number for each slot, for rendezvous hashing.
 
     Each has 52 bits, so that it converts exactly to a float strictly between 0 and 1.
     """
     prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
-    return array(
-        "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
-    )
+    hashes = [xxh3_64_intdigest(prefix + slot.to_bytes(2, "big")) for slot in range(slots)]
+    return array("d", [slot_hash >> (64 - 52) for slot_hash in hashes])
 
 
 def _least_choice_first(
@@ -186,11 +200,16 @@ def _least_choice_first(
     A slot has few options if its first ``rank`` nodes have much of the cluster's weight. Its next
     copy must go to a small node, so it needs that node's quota before other slots use it.
     """
-    tight = TIGHT * fsum(weights)
-    return sorted(ranked, key=lambda order: -max(tight, fsum([weights[n] for n in order[:rank]])))
+    threshold = TIGHT * fsum(weights)
+
+    def excluded_weight(order: list[int]) -> float:
+        # All slots below the threshold compare equal, and so keep their order.
+        return max(threshold, fsum([weights[node] for node in order[:rank]]))
+
+    return sorted(ranked, key=excluded_weight, reverse=True)
 
 
-def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
+def _fill_rank(ranked: list[list[int]], rank: int, room: list[int]) -> None:
     """Fill position ``rank`` of each slot's node list with its best node below quota.
 
     ``room`` counts the slots that each node may still take. If no node has room, which needs very
@@ -198,26 +217,34 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
     """
     for order in ranked:
         if room[order[rank]] <= 0:
-            best = next((at for at in range(rank, len(order)) if room[order[at]] > 0), rank)
-            order.insert(rank, order.pop(best))
+            # The preferred node is full, so move up the next node that has room.
+            for position in range(rank + 1, len(order)):
+                if room[order[position]] > 0:
+                    order.insert(rank, order.pop(position))
+                    break
         room[order[rank]] -= 1
 
 
 @lru_cache(CACHED)
-def _best(nodes: RingEntries, among: frozenset[str], count: int) -> Choices:
+def _best_nodes(nodes: RingEntries, among: frozenset[str], count: int) -> Choices:
     """Return each slot's ``count`` most preferred nodes in ``among``; memoized.
 
     A slot gets up to EXTRA_HOLDERS more nodes if that reaches another zone or host.
     """
     domains = _domains(nodes) if count > 1 else None
-    most = count + EXTRA_HOLDERS if domains else count
-    found = [tuple(islice(filter(among.__contains__, best), most)) for best in _choices(nodes)]
-    # Many slots have the same nodes, so trim each distinct tuple only once.
-    same = {
-        chosen: chosen[: domains.needed(chosen, count)] if domains else chosen
-        for chosen in set(found)
-    }
-    return tuple(map(same.__getitem__, found))
+    max_count = count + EXTRA_HOLDERS if domains else count
+    is_eligible = among.__contains__
+    candidates_by_slot = [
+        tuple(islice(filter(is_eligible, preference), max_count))
+        for preference in _preference_lists(nodes)
+    ]
+
+    # Many slots have the same candidates, so trim each distinct tuple only once.
+    trimmed = {}
+    for candidates in set(candidates_by_slot):
+        needed_count = domains.needed(candidates, count) if domains else count
+        trimmed[candidates] = candidates[:needed_count]
+    return tuple([trimmed[candidates] for candidates in candidates_by_slot])
 
 
 @lru_cache(CACHED)
@@ -229,25 +256,27 @@ def _with_stand_ins(
     Those ``unplaced`` nodes stay listed. A list with one continues in order of preference until it
     has ``count`` other nodes, or to its end if there are too few.
     """
-    # No node in between is left out, because it may become the owner: see `Domains.needed`.
+    preferences = _preference_lists(nodes)
+    usual_table = _best_nodes(nodes, among, count)
+    with_disk_table = _best_nodes(nodes, among - unplaced, count)
 
-    def extended(
-        order: Sequence[str], usual: Sequence[str], placed: Sequence[str]
-    ) -> Iterator[str]:
+    table = []
+    for preference, usual, with_disk in zip(preferences, usual_table, with_disk_table, strict=True):
         if unplaced.isdisjoint(usual):
-            return iter(usual)
-        end = len(order)
-        if len(placed) >= count:
-            end = max(order.index(usual[-1]), order.index(placed[-1])) + 1
-        return filter(among.__contains__, order[:end])
+            table.append(usual)
+            continue
 
-    tables = _choices(nodes), _best(nodes, among, count), _best(nodes, among - unplaced, count)
-    return tuple(map(tuple, map(extended, *tables)))
+        # No node in between is left out, because it may become the owner: see `Domains.needed`.
+        end = len(preference)
+        if len(with_disk) >= count:
+            end = max(preference.index(usual[-1]), preference.index(with_disk[-1])) + 1
+        table.append(tuple([node for node in preference[:end] if node in among]))
+    return tuple(table)
 
 
 @lru_cache(CACHED)
 def _owners(nodes: RingEntries, serving: frozenset[str]) -> tuple[str | None, ...]:
-    return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
+    return tuple([best[0] if best else None for best in _best_nodes(nodes, serving, 1)])
 
 
 # --- From a preference list to the owner and its replicas -----------------------------------------
@@ -255,12 +284,12 @@ def _owners(nodes: RingEntries, serving: frozenset[str]) -> tuple[str | None, ..
 
 def serving_nodes(tier_map: TierMap) -> frozenset[str]:
     """Return the ids of the members that may own keys."""
-    return frozenset(m.id for m in tier_map.serving)
+    return frozenset(member.id for member in tier_map.serving)
 
 
 def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
     """Return the ids of the members that are still copying the entries they will own."""
-    return frozenset(m.id for m in tier_map.members if m.is_backfilling)
+    return frozenset(member.id for member in tier_map.members if member.is_backfilling)
 
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
@@ -288,15 +317,30 @@ def holders(tier_map: TierMap) -> Choices:
     ring = ring_of(tier_map)
     serving = serving_nodes(tier_map)
     copies = tier_map.copies
-    leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
+    members = tier_map.members
+
+    next_ring = Ring(tier_map.new_ring)
     backfilling = backfilling_nodes(tier_map)
-    upcoming = Ring(tier_map.new_ring)
-    out_of_sync = tuple((m.id, m.out_of_sync) for m in tier_map.members if m.out_of_sync)
-    catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
-    if not out_of_sync and not catching_up and not backfilling and not leaving and upcoming == ring:
+    leaving = frozenset(member.id for member in members if copies == 1 and member.is_leaving)
+    out_of_sync = tuple((member.id, member.out_of_sync) for member in members if member.out_of_sync)
+    catching_up = tuple((member.id, member.catching_up) for member in members if member.catching_up)
+
+    are_slots_moving = backfilling or leaving or next_ring != ring
+    if not (are_slots_moving or out_of_sync or catching_up):
         return ring.best(serving, copies, tier_map.unplaced)
-    roles = serving, backfilling, leaving, tier_map.unplaced
-    return _holders(ring, upcoming, *roles, out_of_sync, catching_up, copies)
+
+    cluster = _ClusterState(
+        ring=ring,
+        next_ring=next_ring,
+        serving=serving,
+        backfilling=backfilling,
+        leaving=leaving,
+        unplaced=tier_map.unplaced,
+        copies=copies,
+    )
+    if out_of_sync or catching_up:
+        return _holders_with_lagging_replicas(cluster, out_of_sync, catching_up)
+    return _holders_in_transition(cluster)
 
 
 def holders_and_guests(tier_map: TierMap) -> Choices:
@@ -307,72 +351,111 @@ def holders_and_guests(tier_map: TierMap) -> Choices:
     table = holders(tier_map)
     if not tier_map.guests:
         return table
-    found = list(table)
-    for node, slots in tier_map.guests:
+
+    nodes_by_slot = list(table)
+    for guest, slots in tier_map.guests:
         for slot in slots:
-            if found[slot] and node not in found[slot]:
-                found[slot] += (node,)
-    return tuple(found)
+            if nodes_by_slot[slot] and guest not in nodes_by_slot[slot]:
+                nodes_by_slot[slot] += (guest,)
+    return tuple(nodes_by_slot)
+
+
+class _ClusterState(NamedTuple):
+    """The fields of a map that decide the holders. Maps that agree in them share cached tables."""
+
+    ring: Ring
+    next_ring: Ring
+    serving: frozenset[str]
+    backfilling: frozenset[str]
+    leaving: frozenset[str]
+    unplaced: frozenset[str]
+    copies: int
+
+
+def _future_holders(cluster: _ClusterState) -> list[Choices]:
+    """Return tables of the nodes that need each slot's entries because they may hold it soon."""
+    ring = cluster.ring
+    next_ring = cluster.next_ring
+    unplaced = cluster.unplaced
+    candidates = cluster.serving | cluster.backfilling
+
+    # New members all begin to serve in one step. Only returning members finish in any order.
+    returning = cluster.backfilling & {node for node, *_ in ring.nodes}
+    return [
+        ring.best(candidates, cluster.copies, unplaced),
+        _next_owners(ring, candidates, cluster.backfilling | cluster.leaving | unplaced),
+        next_ring.best(candidates, cluster.copies, unplaced),
+        _next_owners(next_ring, candidates, returning | unplaced),
+    ]
 
 
 @lru_cache(CACHED)
-def _holders(
-    ring: Ring,
-    upcoming: Ring,
-    serving: frozenset[str],
-    backfilling: frozenset[str],
-    leaving: frozenset[str],
-    unplaced: frozenset[str],
-    out_of_sync: OutOfSync,
-    catching_up: OutOfSync,
-    copies: int,
-) -> Choices:
-    """Compute each slot's owner and replicas while slots are moving or replicas lag.
+def _holders_in_transition(cluster: _ClusterState) -> Choices:
+    """Return each slot's current holders followed by its future holders, without duplicates."""
+    current_holders = cluster.ring.best(cluster.serving, cluster.copies, cluster.unplaced)
+    lists_by_slot = list(zip(current_holders, *_future_holders(cluster), strict=True))
 
-    The arguments are the fields of the map that matter, so that maps which agree in them share a
-    cached table.
-    """
-    among = serving | backfilling
-    returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
-    passing = backfilling | leaving | unplaced
-    soon = ring.best(among, copies, unplaced), _in_line(ring, among, passing)
-    later = upcoming.best(among, copies, unplaced), _in_line(upcoming, among, returning | unplaced)
-    if not out_of_sync and not catching_up:
-        rows = list(zip(ring.best(serving, copies, unplaced), *soon, *later, strict=True))
-        merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
-        return tuple(map(merged.__getitem__, rows))
-    # Each owner reports an unreachable member in a separate map: recompute only affected slots.
-    found = list(_holders(ring, upcoming, serving, backfilling, leaving, unplaced, (), (), copies))
-    unreached = _by_owner(out_of_sync)
-    lacking = _by_owner(out_of_sync + catching_up)
-    domains = _domains(ring.nodes)
-    most = copies + EXTRA_HOLDERS
-    for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
-        # Earlier owners count, too:
+    # Many slots have the same lists of nodes, so merge each distinct combination only once.
+    merged = {}
+    for node_lists in set(lists_by_slot):
+        has_owner = bool(node_lists[0])
+        merged[node_lists] = tuple(dict.fromkeys(chain(*node_lists))) if has_owner else ()
+    return tuple([merged[node_lists] for node_lists in lists_by_slot])
+
+
+@lru_cache(CACHED)
+def _holders_with_lagging_replicas(
+    cluster: _ClusterState, out_of_sync: OutOfSync, catching_up: OutOfSync
+) -> Choices:
+    """Return each slot's holders, with temporary replicas for those that have missed writes."""
+    future_tables = _future_holders(cluster)
+    unreachable_by_owner = _replicas_by_owner(out_of_sync)
+    lagging_by_owner = _replicas_by_owner(out_of_sync + catching_up)
+    domains = _domains(cluster.ring.nodes)
+
+    # Each owner reports an unreachable member in a separate map, so such maps come in bursts.
+    # Start from the cached table, and recompute only the affected slots.
+    table = list(_holders_in_transition(cluster))
+    for slot, preference in enumerate(_preference_lists(cluster.ring.nodes)):
+        usual_holders = table[slot]
+        if not usual_holders:
+            continue
+        owner = usual_holders[0]
+
+        # Lagging behind an earlier owner counts, too:
         # 1. A is cut off from B and C, the next on the list. D, a temporary replica, has the copy.
         # 2. A dies. B owns the slot and C replicates it, both without entries.
         # 3. D would drop its entries before B and C have backfilled from D.
-        owners = order[: order.index(nodes[0]) + 1] if nodes else ()
-        behind = {node for owner in owners for node in lacking.get(owner, ())}
-        if not behind.isdisjoint(nodes):
-            out = unreached.get(nodes[0], ())
-            behind |= unplaced
-            sound = (n for n in order if n in serving and n not in behind)
-            count = domains.needed([*islice(sound, most)], copies) if domains else copies
-            reached = (n for n in order if n in serving and n not in out)
-            wanted = (n for table in (*soon, *later) for n in table[slot] if n not in out)
-            found[slot] = tuple(
-                dict.fromkeys((*_with_temporary_replicas(reached, behind, count), *wanted))
+        owners_so_far = preference[: preference.index(owner) + 1]
+        lagging = {node for source in owners_so_far for node in lagging_by_owner.get(source, ())}
+        if lagging.isdisjoint(usual_holders):
+            continue
+
+        uncounted = lagging | cluster.unplaced
+        copies = cluster.copies
+        if domains:
+            counted = (
+                node for node in preference if node in cluster.serving and node not in uncounted
             )
-    return tuple(found)
+            copies = domains.needed(list(islice(counted, copies + EXTRA_HOLDERS)), copies)
+
+        unreachable = unreachable_by_owner.get(owner, ())
+        reachable = (
+            node for node in preference if node in cluster.serving and node not in unreachable
+        )
+        nodes = list(_with_temporary_replicas(reachable, uncounted, copies))
+        for future_table in future_tables:
+            nodes += [node for node in future_table[slot] if node not in unreachable]
+        table[slot] = tuple(dict.fromkeys(nodes))  # without duplicates
+    return tuple(table)
 
 
 @lru_cache(CACHED_RINGS)
-def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
+def _next_owners(ring: Ring, among: frozenset[str], unsettled: frozenset[str]) -> Choices:
     """Return, for each slot, the nodes that could become its owner next.
 
     These are the nodes of ``among`` in order of preference, up to and including the first that is
-    not in ``passing``: the nodes that are still copying entries, are leaving, or have no disk.
+    not in ``unsettled``: the nodes that are still copying entries, are leaving, or have no disk.
     """
     # Each needs the entries in advance, because no source may remain later. With one copy:
     # 1. A and B backfill, both ahead of the owner C. Only A, the first, gets the slot's entries.
@@ -380,19 +463,22 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
     # With two copies it takes four backfilling members: the last two finish first, and displace C.
     # Members that are leaving may likewise hand over in any order.
 
-    def line(order: Iterable[str]) -> Iterator[str]:
-        for node in filter(among.__contains__, order):
-            yield node
-            if node not in passing:
-                return
+    def up_to_first_settled(preference: Iterable[str]) -> Iterator[str]:
+        for node in preference:
+            if node in among:
+                yield node
+                if node not in unsettled:
+                    return
 
-    return tuple([tuple(line(order)) for order in _choices(ring.nodes)])
+    return tuple(
+        [tuple(up_to_first_settled(preference)) for preference in _preference_lists(ring.nodes)]
+    )
 
 
 def _with_temporary_replicas(
-    reached: Iterable[str], behind: set[str], copies: int
+    reachable: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
-    """Yield nodes of ``reached`` to store a slot, until ``copies`` of them are up to date.
+    """Yield the ``reachable`` nodes that store a slot, until ``copies`` of them are up to date.
 
     The nodes in ``behind`` have missed writes or have no disk. They do not count, and are yielded
     only if they are among the first CATCHING_UP.
@@ -401,16 +487,19 @@ def _with_temporary_replicas(
     # 1. B and C are catching up with the owner A, and D is the temporary replica.
     # 2. C, which would hold nothing of this slot, says that it has caught up.
     # 3. C takes the place of D, without entries, while B has none either.
-    for rank, node in enumerate(reached):
-        if node not in behind or rank < CATCHING_UP:
-            yield node
+    missing_copies = copies
+    for rank, node in enumerate(reachable):
         if node not in behind:
-            copies -= 1
-        if not copies:
+            yield node
+            missing_copies -= 1
+        elif rank < CATCHING_UP:
+            yield node
+
+        if missing_copies == 0:
             return
 
 
-def _by_owner(out_of_sync: OutOfSync) -> dict[str, set[str]]:
+def _replicas_by_owner(out_of_sync: OutOfSync) -> dict[str, set[str]]:
     """Invert the pairs of replica and owners: for each owner, the replicas that lack its writes."""
     members: dict[str, set[str]] = {}
     for node, owners in out_of_sync:
@@ -481,19 +570,22 @@ class Router:
             return self._owners[slot_of(keys[0])]
         if len(self._serving) == 1:
             return next(iter(self._serving))
-        found = set(map(self.owner_of, keys[:_FIRST_KEYS]))
-        if len(found) == 1:
-            found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
-        return found.pop() if len(found) == 1 else None
+
+        # Hot path: look at the rest of the keys only if the first few have the same owner.
+        owners = set(map(self.owner_of, keys[:_FIRST_KEYS]))
+        if len(owners) == 1:
+            owners.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
+        return owners.pop() if len(owners) == 1 else None
 
     def by_owner(self, keys: Sequence[bytes], subset: Sequence[int]) -> dict[str | None, list[int]]:
         """Group the ascending indices in ``subset`` by the owner of their key."""
         owners = self._owners
-        found = defaultdict[str | None, list[int]](list)
-        some = keys if len(subset) == len(keys) else [keys[index] for index in subset]
-        for index, slot in zip(subset, slots_of(some), strict=True):
-            found[owners[slot]].append(index)
-        return dict(found)
+        selected_keys = keys if len(subset) == len(keys) else [keys[index] for index in subset]
+
+        indices_by_owner = defaultdict[str | None, list[int]](list)
+        for index, slot in zip(subset, slots_of(selected_keys), strict=True):
+            indices_by_owner[owners[slot]].append(index)
+        return dict(indices_by_owner)
 
     def owner(self, slot: int) -> str | None:
         """Return the id of the node that owns the slot; None if no member serves."""
@@ -505,48 +597,61 @@ class Router:
         node = self.owner(slot)
         preference = self.ring.preference(slot)
         member = tier_map.member(node) if node else None
-        if member is None:
+
+        if member is None:  # No node serves the slot.
             skipped = {other: _why_not_owner(tier_map, other) for other in preference}
             tiers: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
         else:
-            skipped = _skipped(tier_map, preference, member)
-            tiers = _placement(member)
+            skipped = _explain_skipped(tier_map, preference, member)
+            tiers = _assign_tiers(member)
+
         return SlotRoute(
-            node, preference, MappingProxyType(tiers), MappingProxyType(skipped), self.version
+            owner=node,
+            preference=preference,
+            tiers=MappingProxyType(tiers),
+            skipped=MappingProxyType(skipped),
+            version=self.version,
         )
 
 
 def _open_tiers(member: Member) -> tuple[Tier, ...]:
     """Return the member's tiers that take new work: the usable ones, or else the draining ones."""
-    usable = tuple(r.tier for r in member.tiers if r.is_usable)
-    return usable or tuple(r.tier for r in member.tiers if r.is_readable)
+    usable = tuple(record.tier for record in member.tiers if record.is_usable)
+    if usable:
+        return usable
+    return tuple(record.tier for record in member.tiers if record.is_readable)
 
 
-def _placement(member: Member) -> dict[Tier, TierRef | None]:
+def _assign_tiers(member: Member) -> dict[Tier, TierRef | None]:
     """Assign each tier's work to that tier, or else to the next lower tier that takes work."""
     open_tiers = _open_tiers(member)
 
-    def place(tier: Tier) -> TierRef | None:
-        below = TIERS[TIERS.index(tier) :]
-        found = next((t for t in below if t in open_tiers), None)
-        return TierRef(member.id, found) if found else None
+    def first_open_tier_from(tier: Tier) -> TierRef | None:
+        for candidate in TIERS[TIERS.index(tier) :]:
+            if candidate in open_tiers:
+                return TierRef(member.id, candidate)
+        return None
 
-    return {tier: place(tier) for tier in TIERS}
+    return {tier: first_open_tier_from(tier) for tier in TIERS}
 
 
-def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
+def _explain_skipped(
+    tier_map: TierMap, preference: tuple[str, ...], member: Member
+) -> dict[str, str]:
     """Return why each node preferred to ``member``, and each unused tier of it, is passed over."""
     nodes = preference[: preference.index(member.id)]
     skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
     open_tiers = _open_tiers(member)
     for record in member.tiers:
         if record.tier not in open_tiers:
-            skipped[str(TierRef(member.id, record.tier))] = _worded(record.state, record.reason)
+            skipped[str(TierRef(member.id, record.tier))] = _describe_state(
+                record.state, record.reason
+            )
     return skipped
 
 
 def _why_not_owner(tier_map: TierMap, node: str) -> str:
-    """Why the node does not serve, in words for an operator."""
+    """Explain to an operator why the node does not serve keys."""
     member = tier_map.member(node)
     if member is None:
         return "not in the map"
@@ -554,8 +659,8 @@ def _why_not_owner(tier_map: TierMap, node: str) -> str:
         return "still copying the entries it will own"
     if member.state is NodeState.UP:
         return "none of its tiers is readable"
-    return _worded(member.state, member.reason)
+    return _describe_state(member.state, member.reason)
 
 
-def _worded(state: str, reason: str) -> str:
+def _describe_state(state: str, reason: str) -> str:
     return f"{state}: {reason}" if reason else str(state)

@@ -1,4 +1,4 @@
-"""How fast the members deliver large values to one client, and which of them to avoid. Pure.
+"""Tracks how fast each member delivers large values to a client, so that slow ones are avoided.
 
 The client times what it receives, so a slow disk and a slow link look the same to it.
 
@@ -75,9 +75,11 @@ class Speeds:
 
         best_bytes_per_s = read.bytes_per_s
         recent = read
-        if (earlier := self._records.get(node)) is not None:
+        earlier = self._records.get(node)
+        if earlier is not None:
             best_bytes_per_s = max(best_bytes_per_s, earlier.best_bytes_per_s)
-            if not read.is_fast and not earlier.recent.is_fast and now < earlier.at + SUSPECTED_S:
+            are_both_slow = not read.is_fast and not earlier.recent.is_fast
+            if are_both_slow and now < earlier.at + SUSPECTED_S:
                 recent = _combined(earlier.recent, read)
         self._records[node] = _Record(recent, now, best_bytes_per_s)
 
@@ -90,11 +92,18 @@ class Speeds:
         """Return whether the member has lately been much slower than one of the others."""
         if node not in self.suspects:
             return False
+
         record = self._records[node]
-        if now >= record.at + SUSPECTED_S:
+        if now >= record.at + SUSPECTED_S:  # The suspicion has expired.
             self.suspects.discard(node)
-        is_proven = record.recent.seconds >= PROOF_S and now < record.at + AVOIDED_S
-        return is_proven and self.is_much_slower(node, record.recent, others, now)
+
+        was_slow_for_long = record.recent.seconds >= PROOF_S
+        is_recent = now < record.at + AVOIDED_S
+        return (
+            was_slow_for_long
+            and is_recent
+            and self.is_much_slower(node, record.recent, others, now)
+        )
 
     def is_much_slower(
         self, node: str, read: Measurement, others: Iterable[str], now: float
@@ -102,8 +111,9 @@ class Speeds:
         """Return whether one of the others can be expected to be much faster than this read."""
         if read.is_fast or read.size_bytes < MIN_BYTES:
             return False
+
         needed_bytes_per_s = FACTOR * read.bytes_per_s
-        unknown_bytes_per_s = self._guess(node, read)
+        unknown_bytes_per_s = self._guess_bytes_per_s(node, read)
         for other in others:
             record = self._records.get(other)
             if record is not None and now < record.at + AVOIDED_S:
@@ -114,7 +124,7 @@ class Speeds:
                 return True
         return False
 
-    def _guess(self, node: str, read: Measurement) -> float:
+    def _guess_bytes_per_s(self, node: str, read: Measurement) -> float:
         """Return the speed to expect of a member that has not been measured lately.
 
         That is the best speed that the client has ever seen, so a client whose own link is slow

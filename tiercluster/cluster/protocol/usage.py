@@ -98,10 +98,14 @@ class NodeUsage:
 
     def without_names(self) -> NodeUsage:
         """Return a copy that has only totals, and reveals no namespace or key."""
-        held, read, denied = (
-            (sum(rows, Usage(None)),) for rows in (self.held, self.read, self.denied)
+        zero = Usage(namespace=None)
+        without_lists = self.only(may_read=lambda _: False)
+        return replace(
+            without_lists,
+            held=(sum(self.held, zero),),
+            read=(sum(self.read, zero),),
+            denied=(sum(self.denied, zero),),
         )
-        return replace(self.only(lambda _: False), held=held, read=read, denied=denied)
 
 
 def encode_usage(usage: NodeUsage) -> Report:
