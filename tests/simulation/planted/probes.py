@@ -47,7 +47,7 @@ PROBE_BUGS = {
     ),
     "a failed tier is drained without its node": Bug(
         all_of(
-            wrapped(machine.tiers, "_drain", _out_at_once),
+            wrapped(machine.tiers, "_start_tier_drain", _out_at_once),
             set_to(TierHealth, "is_drained", lambda self, place: False),
         ),
         0,

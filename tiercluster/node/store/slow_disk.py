@@ -279,7 +279,7 @@ class SlowDisk(Job):
             # The map's stricter rule is only for taking a disk out. It refuses while a new member
             # backfills, for example, which is no reason to bring a slow disk back.
             return None
-        return refusal_of_slow(self._view.map, TierRef(me.id, Tier.COLD)) or None
+        return refusal_of_slow(self._view.map, TierRef(me.id, Tier.COLD))
 
     # --- speed tests ----------------------------------------------------------------------------
 

@@ -1,5 +1,8 @@
 """Handles the tier map commands about disks: which count as replicas, and which are outdated.
 
+A failed or drained disk is "unplaced": it no longer counts as a copy of its entries, and other
+members store an extra copy instead. A ledger is a node's on-disk table of persistent entries.
+
 See docs/design/failover.md#dead-disks and docs/design/persistence.md#the-ledger.
 """
 
@@ -45,10 +48,13 @@ def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    record = replace(member.tier(Tier.COLD), is_read_only=command.is_read_only)
-    if record == member.tier(Tier.COLD):
+
+    disk = member.tier(Tier.COLD)
+    if disk.is_read_only == command.is_read_only:
         return noop(f"the map has that of {member.id}/cold already")
-    return done(with_member(tier_map, with_records(member, record)))
+
+    updated_disk = replace(disk, is_read_only=command.is_read_only)
+    return done(with_member(tier_map, with_records(member, updated_disk)))
 
 
 def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
@@ -61,9 +67,13 @@ def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
         return member
     if not member.is_placed:
         return noop(f"{member.id}/cold has left the placement already")
-    if refusal := guard.refusal_of_unplacing(tier_map, member.id):
+
+    refusal = guard.refusal_of_unplacing(tier_map, member.id)
+    if refusal is not None:
         return refused(f"refused by the guard: {refusal}")
-    after = with_member(tier_map, replace(member, unplaced_in=tier_map.version + 1))
+
+    next_version = tier_map.version + 1
+    after = with_member(tier_map, replace(member, unplaced_in=next_version))
     return done(after, f"{member.id}/cold is {UNPLACED}")
 
 
@@ -77,53 +87,66 @@ def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
         return member
     if member.is_placed:
         return noop(f"{member.id}/cold is in the placement already")
-    # The member was complete when it proposed this, but may not be under any later map:
+
+    # The member had all its entries under map version `known`, but may not under a later one:
     #   1. X has all its entries, and proposes DiskPlaced.
     #   2. Its disk fails again, or it restarts, falls out of sync, or gains slots.
-    #   3. DiskPlaced is committed. Unchecked, the stand-ins would drop entries that X lacks.
+    #   3. DiskPlaced is committed. The other members would now drop entries that X is missing.
     if command.known != tier_map.version:
         return stale(f"the map has version {tier_map.version}, not {command.known}")
     if not (member.serves and has_working_disk(member)):
         return stale(f"{member.id}/cold is not in service")
+
     after = with_member(tier_map, replace(member, unplaced_in=0))
     return done(after, f"{member.id}/cold is {PLACED}")
 
 
 def with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
-    """Stop counting drained and draining disks as replicas, while enough other disks work.
+    """Stop counting drained and draining disks as replicas, as long as enough other disks work.
 
-    Other members then store their data. A member whose tiers are all drained is skipped, because it
-    gives up its keys altogether.
+    Other members then store their data. ``version`` is the version that the map is about to get.
     """
     for member in tier_map.present:
-        is_drained = member.tier(Tier.COLD).admin is not AdminState.IN and member.has_usable
-        if is_drained and member.is_placed and not guard.refusal_of_unplacing(tier_map, member.id):
+        is_disk_drained = member.tier(Tier.COLD).admin is not AdminState.IN
+        if not is_disk_drained or not member.is_placed:
+            continue
+        if not member.has_usable:
+            continue  # A member without any usable tier gives up its keys altogether.
+
+        if guard.refusal_of_unplacing(tier_map, member.id) is None:
             tier_map = with_member(tier_map, replace(member, unplaced_in=version))
     return tier_map
 
 
 def use_ledgers(tier_map: TierMap) -> Verdict:
+    """Record that the cluster has persistent entries, so that every member must keep a ledger."""
     if tier_map.has_ledgers:
         return noop("the members keep ledgers already")
     return done(replace(tier_map, has_ledgers=True), "the members keep ledgers")
 
 
 def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
-    """Record that a member has left with last copies, or that it has accounted for them."""
+    """Record whether a member may have the only copies of some values on its disk.
+
+    The flag is set while such a member is away. It is cleared when the member returns, and reports
+    that the values are back or gone.
+    """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
-    keeps = command.whereabouts is Whereabouts.AWAY
-    if keeps == member.keeps_last_copies:
+
+    are_copies_away = command.whereabouts is Whereabouts.AWAY
+    if are_copies_away == member.keeps_last_copies:
         return noop(f"that is known of {member.id} already")
     if command.whereabouts is Whereabouts.BACK and member.changed_in > command.known:
         return stale(f"{member.id} has changed since version {command.known}")
-    after = with_member(tier_map, replace(member, keeps_last_copies=keeps))
+
+    after = with_member(tier_map, replace(member, keeps_last_copies=are_copies_away))
     return done(after, f"the last copies of {member.id} are {command.whereabouts}")
 
 
 def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
-    """Mark a member's ledger as outdated.
+    """Mark a member's ledger (its on-disk table of persistent entries) as no longer trusted.
 
     This applies only to a ledger that was last written under tier map version ``command.known`` or
     earlier. So a late duplicate of the command does not affect a newer ledger.
@@ -133,11 +156,13 @@ def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
         return unknown(command.node)
     if command.known > tier_map.version:
         return stale(f"the map has version {tier_map.version}, not {command.known}")
-    if (
-        tier_map.is_stopped
-    ):  # or it would void the header that the stop saves with the missed changes
+
+    # A stopping node saves the changes that its ledger has missed, together with a ledger header.
+    # Accepting the command now would invalidate that header.
+    if tier_map.is_stopped:
         return stale(tier_map.why_stopped)
     if command.known <= member.ledger_void_until:
         return noop(f"the ledger of {member.id} is void already")
+
     after = with_member(tier_map, replace(member, ledger_void_until=command.known))
     return done(after, f"{member.id} goes on without its ledger")

@@ -1,10 +1,14 @@
-"""Applies one committed command to the tier map, and produces the map's next version."""
+"""Applies one committed command to the tier map, and produces the map's next version.
+
+The tier map is the cluster's replicated record of its members. Keys are grouped into slots, and
+the map determines which member owns each slot, and which members replicate it.
+"""
 
 from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from tiercluster.tiermap import commands
 from tiercluster.tiermap.command_encoding import encode_command
@@ -23,10 +27,10 @@ from tiercluster.tiermap.types import (
 
 from . import disks, nodes, quotas, replication, reports, stops, tiers, voters
 from .events import events_of, has_new_state_or_incarnation, placement_events
-from .verdicts import Verdict, done, for_all, stale
+from .verdicts import Verdict, apply_to_all_nodes, done, stale
 
 DIGEST_CHARS = 32
-_MOVE_KEYS = (
+_COMMANDS_THAT_MOVE_KEYS = (
     commands.Drain,
     commands.Drained,
     commands.DrainStalled,
@@ -46,20 +50,30 @@ def apply(state: MapState, command: Command) -> MapState:
 
     The state records the results (outcomes) of recent commands. A command whose id is already among
     them is a duplicate, and changes nothing. Any other command adds its outcome. If the command
-    takes effect, it also makes the next version of the map, and adds events that describe the
-    change.
+    takes effect, it also creates the next version of the map, and events that describe the change.
     """
-    if any(outcome.command_id == command.id for outcome in state.outcomes):
+    is_duplicate = any(outcome.command_id == command.id for outcome in state.outcomes)
+    if is_duplicate:
         return state
-    verdict = _judge(state.map, command)
-    after = _committed(state.map, verdict, command)
-    events = (*events_of(state.map, after, command), *placement_events(state, after, command))
-    changes = brief(", ".join(f"{e.ref} {e.to_state}" for e in events))
-    reason = verdict.reason or changes or "recorded"
-    outcome = Outcome(command.id, verdict.code, reason, after.version)
+
+    verdict = _run_handler(state.map, command)
+    new_map = _build_next_version(state.map, verdict, command)
+    new_events = (
+        *events_of(state.map, new_map, command),
+        *placement_events(state, new_map, command),
+    )
+
+    summary_of_events = brief(", ".join(f"{event.ref} {event.to_state}" for event in new_events))
+    outcome = Outcome(
+        command_id=command.id,
+        code=verdict.code,
+        reason=verdict.reason or summary_of_events or "recorded",
+        version=new_map.version,
+    )
+
     return MapState(
-        map=after,
-        events=(*state.events, *events)[-MAX_EVENTS:],
+        map=new_map,
+        events=(*state.events, *new_events)[-MAX_EVENTS:],
         outcomes=(*state.outcomes, outcome)[-MAX_OUTCOMES:],
     )
 
@@ -68,18 +82,21 @@ def outcome_of(state: MapState, command_id: str) -> Outcome | None:
     """Look up the result of a command.
 
     Returns:
-        None if the command has not been applied, or more than MAX_OUTCOMES commands ago.
+        None if the command has not been applied, or was applied over MAX_OUTCOMES commands ago.
     """
-    return next((o for o in reversed(state.outcomes) if o.command_id == command_id), None)
+    for outcome in reversed(state.outcomes):
+        if outcome.command_id == command_id:
+            return outcome
+    return None
 
 
-def _judge(tier_map: TierMap, command: Command) -> Verdict:
+def _run_handler(tier_map: TierMap, command: Command) -> Verdict:
     """Call the function that handles this type of command, and return its decision.
 
     While the cluster is stopped, commands that would move keys between members are rejected as
     stale.
     """
-    if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
+    if tier_map.is_stopped and isinstance(command, _COMMANDS_THAT_MOVE_KEYS):
         return stale(tier_map.why_stopped)
     match command:
         case commands.NodeJoined():
@@ -101,7 +118,7 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
         case commands.ReportReachable():
             return reports.report_reachable(tier_map, command)
         case commands.RemoveNode():
-            return for_all(tier_map, command, nodes.remove_node)
+            return apply_to_all_nodes(tier_map, command, nodes.remove_node)
         case commands.ChangeVoters():
             return voters.change_voters(tier_map, command)
         case commands.VoterReady():
@@ -133,7 +150,7 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
         case commands.Drained():
             return tiers.drained(tier_map, command)
         case commands.Restore():
-            return for_all(tier_map, command, tiers.restore)
+            return apply_to_all_nodes(tier_map, command, tiers.restore)
         case commands.NodeBackfilled():
             return replication.node_backfilled(tier_map, command)
         case commands.Rebalanced():
@@ -162,167 +179,240 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             assert_never(command)
 
 
-def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
+def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     """Build the next version of the tier map from the change that a command's handler has made.
-
-    This adds the side effects of the change, such as members that go DOWN or must copy missing
-    entries, and then updates the map's version numbers and digest.
 
     Returns:
         The new map, or ``before`` if the verdict changes nothing.
     """
-    is_news = isinstance(command, commands.ValuesLost)  # events are found by their versions
-    if verdict.after is None or (verdict.after == before and not is_news):
+    if verdict.after is None:
         return before
+    # A reported loss changes nothing in the map. It still needs a new version, because readers ask
+    # for the events that are newer than some version.
+    if verdict.after == before and not isinstance(command, commands.ValuesLost):
+        return before
+
+    # A forced replacement of the voters makes the version jump ahead.
     version = max(before.version + 1, verdict.after.recovered_in)
-    voted = reports.normalize_reports(
-        reports.normalize_grantors(before, replication.with_backfills(before, verdict.after))
+
+    # Add the side effects of the change, such as members that go DOWN or must copy entries.
+    after = replication.with_backfills(before, verdict.after)
+    after = reports.normalize_grantors(before, after)
+    after = reports.normalize_reports(after)
+    after = stops.normalize_stop(before, after, version)
+
+    members = tuple(
+        _stamp_changes(before.member(member.id), member, version, command.by)
+        for member in after.members
     )
-    normalized = stops.normalize_stop(before, voted, version)
-    earlier = {member.id: member for member in before.members}
-    members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in normalized.members)
-    is_new_ring = (before.ring, _serving(before.members)) != (normalized.ring, _serving(members))
-    is_new_ring |= before.is_stopped != normalized.is_stopped
-    may_take, may_return = _moves_of_slots(before, normalized)
-    may_move = _may_move(before, normalized)
     return replace(
-        normalized,
+        _record_slot_movements(before, after, version),
         version=version,
-        ring_version=version if is_new_ring else before.ring_version,
         members=members,
         digest=_digest(before.digest, command, version),
-        displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
-        taken_in=version if may_take else before.taken_in,
-        returned_after=before.taken_in if may_return else before.returned_after,
-        holders_version=version if may_move else before.holders_version,
-        previous_holders_version=(
-            before.holders_version if may_move else before.previous_holders_version
-        ),
     )
 
 
-def _may_move(before: TierMap, after: TierMap) -> bool:
-    """Return whether this change of the tier map may give any slot other owners or replicas.
+def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> TierMap:
+    """Return the new map with the fields updated that say when slots last moved, and in what way.
+
+    A node that has missed some versions of the map uses these fields to decide whether its entries
+    are still current. `TierMap` describes each of them.
+    """
+    may_lose_slot, may_gain_slot = _moves_of_slots(before, after)
+    may_displace = _may_displace(before, after)
+
+    holders_version = before.holders_version
+    previous_holders_version = before.previous_holders_version
+    if _may_change_holders(before, after):
+        previous_holders_version = holders_version
+        holders_version = version
+
+    return replace(
+        after,
+        ring_version=version if _may_change_owners(before, after) else before.ring_version,
+        displaced_in=version if may_displace else before.displaced_in,
+        taken_in=version if may_lose_slot else before.taken_in,
+        returned_after=before.taken_in if may_gain_slot else before.returned_after,
+        holders_version=holders_version,
+        previous_holders_version=previous_holders_version,
+    )
+
+
+def _may_change_owners(before: TierMap, after: TierMap) -> bool:
+    """Return whether this change of the tier map affects who may own keys."""
+    serving_before = [(member.id, member.incarnation) for member in before.serving]
+    serving_after = [(member.id, member.incarnation) for member in after.serving]
+    return (
+        before.ring != after.ring
+        or serving_before != serving_after
+        or before.is_stopped != after.is_stopped
+    )
+
+
+def _may_change_holders(before: TierMap, after: TierMap) -> bool:
+    """Return whether this change of the tier map may give any slot another owner or other replicas.
 
     While the whole cluster is stopped, only the change that resumes the cluster does.
     """
-    if before.is_stopped or after.is_stopped:
-        return not after.is_stopped
-    return before.holders_signature != after.holders_signature or before.recovery != after.recovery
-
-
-def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
-    """Determine whether a change of the tier map may move slots of members that keep serving.
-
-    While the cluster is stopped, owners change only if a member's saved disk has become invalid.
-
-    Returns:
-        Whether such a member may lose a slot that it owns, and whether it may gain a slot.
-    """
+    if after.is_stopped:
+        return False
     if before.is_stopped:
-        had, have = ({m.id for m in tier_map.members if m.disk_of} for tier_map in (before, after))
-        return False, bool(had - have)
-    were, are = ({m.id for m in tier_map.serving} for tier_map in (before, after))
-    stay = {m.id for m in after.serving if m.disk_of} if after.is_stopped else are
-    is_new_ring = before.ring != after.ring
-    return is_new_ring or bool(are - were), is_new_ring or bool(were - stay)
+        return True
+
+    were_voters_replaced = before.recovery != after.recovery
+    return before.holders_signature != after.holders_signature or were_voters_replaced
+
+
+class _SlotMoves(NamedTuple):
+    """Whether a member that keeps serving may lose a slot that it owns, or gain one."""
+
+    may_lose_slot: bool
+    may_gain_slot: bool
+
+
+def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
+    """Determine whether a change of the tier map may move slots to or from a serving member."""
+    if before.is_stopped:
+        # In a stopped cluster, owners change only if a member's saved disk has become invalid.
+        valid_disks_before = {member.id for member in before.members if member.disk_of}
+        valid_disks_after = {member.id for member in after.members if member.disk_of}
+        has_lost_disk = bool(valid_disks_before - valid_disks_after)
+        return _SlotMoves(may_lose_slot=False, may_gain_slot=has_lost_disk)
+
+    serving_before = {member.id for member in before.serving}
+    serving_after = {member.id for member in after.serving}
+    if after.is_stopped:
+        # Only a member with a valid saved disk keeps its slots through the stop.
+        remaining_owners = {member.id for member in after.serving if member.disk_of}
+    else:
+        remaining_owners = serving_after
+
+    has_ring_changed = before.ring != after.ring
+    has_new_owner = bool(serving_after - serving_before)
+    has_lost_owner = bool(serving_before - remaining_owners)
+    return _SlotMoves(
+        may_lose_slot=has_ring_changed or has_new_owner,
+        may_gain_slot=has_ring_changed or has_lost_owner,
+    )
 
 
 def _may_displace(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot from a member that keeps serving.
 
-    The answer sets `TierMap.displaced_in`, from which a node that missed some map versions learns
-    whether its entries are still current. If other members only go DOWN or begin to copy entries, a
-    serving member can only move up in each slot's list of preferred members, and loses nothing.
-    That argument fails for slots held because of a failure domain or a rebalance, so those cases
-    always count. A replica that is marked out of sync loses slots too, but
-    `Member.out_of_sync_version` records that for that member alone.
+    A node that has missed such a change cannot trust its entries (`TierMap.displaced_in`).
+
+    If other members only go DOWN or begin to copy entries, a serving member loses nothing: it can
+    only move up in each slot's list of preferred members. A replica that is marked out of sync does
+    lose slots, but `Member.out_of_sync_version` records that separately.
     """
     if before.recovered_in != after.recovered_in:
-        return True
-    if before.is_stopped or after.is_stopped:
-        return not after.is_stopped
+        return True  # The voters were replaced by force.
+    if after.is_stopped:
+        return False
+    if before.is_stopped:
+        return True  # The cluster resumes.
     if before.roles == after.roles:
         return False
-    was, now = ({m.id: m.is_leaving for m in tier_map.serving} for tier_map in (before, after))
+
+    # During a rebalance, or with replicas spread over hosts, even moving up can cost a slot.
+    is_rebalancing = bool(before.old_ring)
+    spreads_over_hosts = any(host for *_, host in before.ring)
+
+    has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
+    has_disk_returned = bool(before.unplaced - after.unplaced)
     return (
-        any(node not in was or (was[node] and not is_leaving) for node, is_leaving in now.items())
-        or bool(before.old_ring)
-        or bool(before.unplaced - after.unplaced)
-        or (before.ring, before.copies) != (after.new_ring, after.copies)
-        or any(host for *_, host in before.ring)
+        is_rebalancing
+        or spreads_over_hosts
+        or has_placement_changed
+        or has_disk_returned
+        or _has_member_entered_service(before, after)
         or _may_release_temporary_replicas(before, after)
-        or _ends_visit(before, after)
+        or _has_guest_given_up_slot(before, after)
     )
 
 
-def _ends_visit(before: TierMap, after: TierMap) -> bool:
-    """Return whether this map change ends a member's role as an extra replica of some slot.
+def _has_member_entered_service(before: TierMap, after: TierMap) -> bool:
+    """Return whether a member has begun to serve, or was leaving and now stays after all."""
+    for member in after.serving:
+        previous = before.member(member.id)
+        if previous is None or not previous.serves:
+            return True
+        if previous.is_leaving and not member.is_leaving:
+            return True
+    return False
 
-    Only a member that gives up the role voluntarily counts; see `Visit`.
+
+def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
+    """Return whether a guest replica has voluntarily given up one of its slots.
+
+    A guest is a returning member that is an extra replica until its values have been fetched.
     """
-    guests = ((after.member(node), slots) for node, slots in before.guests)
-    return any(m and m.may_visit and set(slots).difference(m.visits) for m, slots in guests)
+    for node, earlier_slots in before.guests:
+        guest = after.member(node)
+        if guest is None or not guest.may_visit:
+            continue  # It had no choice.
+        if set(earlier_slots) - set(guest.visits):
+            return True
+    return False
 
 
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot away from a temporary replica.
 
-    A temporary replica substitutes for a regular replica that the slot's owner cannot reach, or
-    that is still catching up on missed writes.
+    A temporary replica substitutes for a regular replica that the slot's owner cannot reach (it is
+    out of sync), or that is still catching up on missed writes.
     """
-    # The usual steps of a failover must not count:
-    # 1. A freezes. B and C mark it out of sync, and it is voted out. B skips one of these maps.
-    # 2. B would distrust its replicas of A's slots, which are the only copies left.
-    was, now = ({m.id: m for m in tier_map.members if m.has_tier} for tier_map in (before, after))
-    staying = [(was.get(node, member), member) for node, member in now.items()]
-    if any(m.catching_up for pair in staying for m in pair):
+    old_members = {member.id: member for member in before.members if member.has_tier}
+    new_members = {member.id: member for member in after.members if member.has_tier}
+    old_and_new = [(old_members.get(node, new), new) for node, new in new_members.items()]
+
+    if any(old.catching_up or new.catching_up for old, new in old_and_new):
         return True
-    if not any(m.out_of_sync for pair in staying for m in pair):
-        return False
-    only_adds_marks = all(set(old.out_of_sync) <= set(new.out_of_sync) for old, new in staying)
-    has_same_members = was.keys() == now.keys() and all(a.serves == b.serves for a, b in staying)
-    return not (only_adds_marks and has_same_members) or bool(after.unplaced)
+    if not any(old.out_of_sync or new.out_of_sync for old, new in old_and_new):
+        return False  # There are no temporary replicas.
 
-
-def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
-    """Return the member's new record, with the map version noted on each part that has changed.
-
-    The member gets ``version`` if it has joined anew or changed its `NodeState`. Each changed tier
-    gets ``version`` and the proposer ``by``. These versions later serve to reject outdated
-    commands, and to order concurrent drains.
-    """
-    if before == after:
-        return after
-    olds = before.tiers if before else (None,) * len(after.tiers)
-    return replace(
-        after,
-        since_version=version
-        if has_new_state_or_incarnation(before, after)
-        else after.since_version,
-        tiers=tuple(
-            new if _is_same_tier(old, new) else replace(new, since_version=version, by=by)
-            for old, new in zip(olds, after.tiers, strict=True)
-        ),
+    # Marking more replicas as out of sync is a usual step of a failover, and must not count:
+    # 1. A freezes. B and C mark it out of sync, and it goes DOWN. B skips one of these maps.
+    # 2. B would distrust its replicas of A's slots, which are the only copies left.
+    is_any_back_in_sync = any(
+        set(old.out_of_sync) - set(new.out_of_sync) for old, new in old_and_new
+    )
+    have_members_changed = old_members.keys() != new_members.keys()
+    has_serving_changed = any(old.serves != new.serves for old, new in old_and_new)
+    return (
+        is_any_back_in_sync or have_members_changed or has_serving_changed or bool(after.unplaced)
     )
 
 
-def _is_same_tier(old: TierRecord | None, new: TierRecord) -> bool:
-    # Whether a disk is read-only does not count as a change. Otherwise:
-    #   1. A disk becomes read-only, and its node proposes DiskReadOnly.
-    #   2. Its reads fail too, and its breaker opens.
-    #   3. DiskReadOnly is committed. The node finds the tier healthy since a newer version, takes
-    #      that for a recovery, and uses it again.
-    # Nor does the wording of the reason count: `reason_code` says the same.
-    return old is not None and replace(old, is_read_only=new.is_read_only, reason=new.reason) == new
+def _stamp_changes(before: Member | None, after: Member, version: int, proposer: str) -> Member:
+    """Return the member's new record, with the map version noted on each part that has changed.
 
-
-def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
-    """List the id and incarnation of each serving member, to detect that owners may have changed.
-
-    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
+    These versions later serve to reject outdated commands, and to order concurrent drains.
+    ``before`` is None for a new member.
     """
-    return [(m.id, m.incarnation) for m in members if m.serves]
+    if before == after:
+        return after
+
+    tiers = []
+    for record in after.tiers:
+        if before is not None and _is_same_tier(before.tier(record.tier), record):
+            tiers.append(record)
+        else:
+            tiers.append(replace(record, since_version=version, by=proposer))
+
+    since_version = version if has_new_state_or_incarnation(before, after) else after.since_version
+    return replace(after, since_version=since_version, tiers=tuple(tiers))
+
+
+def _is_same_tier(old: TierRecord, new: TierRecord) -> bool:
+    """Return whether two records are equal, ignoring ``is_read_only`` and the reason's wording."""
+    # Becoming read-only must not count as a change. Otherwise:
+    #   1. A disk becomes read-only, and its node proposes DiskReadOnly.
+    #   2. Its reads fail too, and its circuit breaker opens.
+    #   3. DiskReadOnly is committed. The node sees that the tier is healthy as of a newer version,
+    #      mistakes that for a recovery, and uses the tier again.
+    return replace(old, is_read_only=new.is_read_only, reason=new.reason) == new
 
 
 def _digest(previous: str, command: Command, version: int) -> str:

@@ -1,4 +1,4 @@
-"""Describes each change of the map as events, which `tiercluster events` prints."""
+"""Describes each change of the tier map as events, which `tiercluster events` prints."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tiercluster.tiermap.types import (
 )
 
 from .disks import PLACED, UNPLACED
-from .voters import voters_text
+from .voters import describe_voters
 
 _LOSSES = {
     Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
@@ -46,56 +46,83 @@ _LOSSES = {
 
 
 def has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
+    """Return whether a member is new, has rejoined, or has changed between UP, DOWN and LEFT."""
     return before is None or (before.state, before.incarnation) != (after.state, after.incarnation)
 
 
 def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
-    """Yield the events that describe one change of the tier map, for `tiercluster events`.
-
-    They cover a stop or restart of the cluster, lost values, changed quotas, members that join or
-    change their state or vote, and tiers that change their state or are flagged as failing.
-    """
+    """Yield the events that describe the change that a command has made to the tier map."""
     if before.version == after.version:
         return
-    earlier = {member.id: member for member in before.members}
-    evidence: Evidence = getattr(command, "evidence", ())
+
     if before.is_stopped != after.is_stopped:
         yield _stop_event(after, command)
     if isinstance(command, ValuesLost):
         unit = "slots" if command.cause is Loss.UNACCOUNTED else "values"
-        yield _loss_event(after, command, command.by, command.cause, ((unit, command.count),))
+        amount = ((unit, command.count),)
+        yield _loss_event(after, command, command.by, command.cause, amount)
     if isinstance(command, LimitNamespace):
         yield _quota_event(before, after, command)
+
     for member in after.members:
-        old = earlier.get(member.id)
-        if has_new_state_or_incarnation(old, member):
-            was = old.state if old else NodeState.LEFT
-            saved = after.stop.report_of(member)
-            facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
-            yield _event(
-                after,
-                command,
-                member.id,
-                was,
-                member.state,
-                member.reason,
-                code=member.reason_code,
-                evidence=facts,
-            )
-        if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
-            yield _vote_event(after, command, old, member)
-        for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
-            if (record.state, record.suspect) != (new.state, new.suspect):
-                yield _tier_event(after, command, member.id, record, new)
-        if old and _loses_last_copies(old, member, command):
-            yield _loss_event(after, command, member.id, Loss.UNACCOUNTED, ())
+        yield from _member_events(after, command, before.member(member.id), member)
+
+
+def _member_events(
+    after: TierMap, command: Command, old: Member | None, new: Member
+) -> Iterator[Event]:
+    """Yield the events for the changes of one member. ``old`` is None for a new member."""
+    if has_new_state_or_incarnation(old, new):
+        yield _member_state_event(after, command, old, new)
+    if old is None:
+        return
+
+    have_voters_changed = after.voters_since == after.version
+    if have_voters_changed and bool(old.raft) != bool(new.raft):
+        yield _vote_event(after, command, old, new)
+
+    for old_record, new_record in zip(old.tiers, new.tiers, strict=False):
+        if old_record.state != new_record.state or old_record.suspect != new_record.suspect:
+            yield _tier_event(after, command, new.id, old_record, new_record)
+
+    if _loses_last_copies(old, new, command):
+        yield _loss_event(after, command, new.id, Loss.UNACCOUNTED, amount=())
+
+
+def _member_state_event(after: TierMap, command: Command, old: Member | None, new: Member) -> Event:
+    """Build the event for a member that has joined, gone DOWN, or been removed."""
+    # During a cluster stop, show how many entries the member has saved to its disk.
+    saved = after.stop.report_of(new)
+    evidence: Evidence
+    if saved is not None:
+        evidence = (("saved", saved.entries), ("lost", saved.lost))
+    else:
+        evidence = getattr(command, "evidence", ())
+
+    old_state = NodeState.LEFT if old is None else old.state
+    return _create_event(
+        after,
+        command,
+        ref=new.id,
+        from_state=old_state,
+        to_state=new.state,
+        reason=new.reason,
+        code=new.reason_code,
+        evidence=evidence,
+    )
 
 
 def _loses_last_copies(old: Member, new: Member, command: Command) -> bool:
-    """Return whether this change ends the hope that a member brings its last copies back."""
-    is_gone = isinstance(command, LastCopies) and command.whereabouts is Whereabouts.GONE
-    is_settled = old.keeps_last_copies and not new.keeps_last_copies
-    return not _is_written_off(old) and (_is_written_off(new) or (is_gone and is_settled))
+    """Return whether this change makes it certain that values only this member had are lost."""
+    if _is_written_off(old):
+        return False  # The loss has been reported already.
+    if _is_written_off(new):
+        return True
+
+    reports_copies_gone = (
+        isinstance(command, LastCopies) and command.whereabouts is Whereabouts.GONE
+    )
+    return reports_copies_gone and old.keeps_last_copies and not new.keeps_last_copies
 
 
 def _is_written_off(member: Member) -> bool:
@@ -108,103 +135,149 @@ def _is_written_off(member: Member) -> bool:
 def _stop_event(after: TierMap, command: Command) -> Event:
     """Build the event for a cluster that has just stopped or resumed."""
     if after.is_stopped:
-        why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"
-        return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why)
-    lacking = ", ".join(m.id for m in after.present if not m.disk_of)
-    why = brief(f"without the disks of {lacking}") if lacking else "with all disks"
-    return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why)
+        from_state = "RUNNING"
+        to_state = "STOPPED"
+        if after.stop.ordered:
+            reason = "asked to stop"
+        else:
+            reason = "all members have stopped, or are stopping"
+    else:
+        from_state = "STOPPED"
+        to_state = "RUNNING"
+        without_disk = ", ".join(member.id for member in after.present if not member.disk_of)
+        reason = brief(f"without the disks of {without_disk}") if without_disk else "with all disks"
 
-
-def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
-    """Build the event for a changed quota, without the namespace: any client may read events."""
-    old = dict(before.quotas).get(command.namespace, 0)
-    new = command.limit_bytes
-    was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
-    facts = ("old_bytes", old), ("new_bytes", new)
-    return _event(
-        after, command, CLUSTER, was, is_now, "the quota of a namespace changed", evidence=facts
+    return _create_event(
+        after, command, ref=CLUSTER, from_state=from_state, to_state=to_state, reason=reason
     )
 
 
-def _loss_event(after: TierMap, command: Command, node: str, cause: Loss, count: Evidence) -> Event:
+def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
+    """Build the event for a changed quota. It omits the namespace: any client may read events."""
+    old_bytes = dict(before.quotas).get(command.namespace, 0)
+    new_bytes = command.limit_bytes
+    return _create_event(
+        after,
+        command,
+        ref=CLUSTER,
+        from_state="LIMITED" if old_bytes else "UNLIMITED",
+        to_state="LIMITED" if new_bytes else "UNLIMITED",
+        reason="the quota of a namespace changed",
+        evidence=(("old_bytes", old_bytes), ("new_bytes", new_bytes)),
+    )
+
+
+def _loss_event(
+    after: TierMap, command: Command, node: str, cause: Loss, amount: Evidence
+) -> Event:
+    """Build the event for lost values. ``amount`` says how many, and is empty if nobody knows."""
     verb = "may have been" if cause is Loss.UNACCOUNTED else "were"
-    reason = f"costly or much-read values {verb} lost: {_LOSSES[cause]}"
-    facts = ("cause", str(cause)), *count
-    return _event(after, command, node, "", LOST, reason, evidence=facts)
+    return _create_event(
+        after,
+        command,
+        ref=node,
+        from_state="",
+        to_state=LOST,
+        reason=f"costly or much-read values {verb} lost: {_LOSSES[cause]}",
+        evidence=(("cause", str(cause)), *amount),
+    )
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
-    """Build the event for a member that has gained or lost its vote."""
-    was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
-    return _event(after, command, new.id, was, is_now, voters_text(after))
+    """Build the event for a member that has gained or lost its Raft vote."""
+    return _create_event(
+        after,
+        command,
+        ref=new.id,
+        from_state="VOTER" if old.raft else "NON_VOTER",
+        to_state="VOTER" if new.raft else "NON_VOTER",
+        reason=describe_voters(after),
+    )
 
 
-def placement_events(state: MapState, after: TierMap, command: Command) -> Iterator[Event]:
-    """Yield an event if a failed disk has stopped counting as a replica, or counts again.
-
-    The tier's state stays the same. A drained disk gets no such events, because the drain and the
-    restore imply them.
-    """
-    if not isinstance(command, DiskUnplaced | DiskPlaced) or after is state.map:
+def placement_events(before: MapState, after: TierMap, command: Command) -> Iterator[Event]:
+    """Yield an event if a failed disk has stopped counting as a replica, or counts again."""
+    if not isinstance(command, DiskUnplaced | DiskPlaced) or after is before.map:
         return
-    was = state.map.member(command.node)
-    assert was is not None
-    ref = str(TierRef(was.id, Tier.COLD))
-    shown = was.tier(Tier.COLD).state
+    member = before.map.member(command.node)
+    assert member is not None
+
     if isinstance(command, DiskUnplaced):
-        yield _event(
-            after,
-            command,
-            ref,
-            shown,
-            shown,
-            UNPLACED,
-            code=ReasonCode.DISK_UNPLACED,
-            evidence=command.evidence,
-        )
-    elif any(
-        (e.version, e.reason_code) == (was.unplaced_in, ReasonCode.DISK_UNPLACED)
-        for e in state.events
-    ):
-        yield _event(after, command, ref, shown, shown, PLACED, code=ReasonCode.DISK_PLACED)
+        code = ReasonCode.DISK_UNPLACED
+        reason = UNPLACED
+        evidence = command.evidence
+    elif _has_unplaced_event(before, member):
+        code = ReasonCode.DISK_PLACED
+        reason = PLACED
+        evidence = ()
+    else:
+        return  # The disk was drained, and the events of the drain and the restore say enough.
+
+    tier_state = member.tier(Tier.COLD).state  # It does not change.
+    yield _create_event(
+        after,
+        command,
+        ref=str(TierRef(member.id, Tier.COLD)),
+        from_state=tier_state,
+        to_state=tier_state,
+        reason=reason,
+        code=code,
+        evidence=evidence,
+    )
+
+
+def _has_unplaced_event(state: MapState, member: Member) -> bool:
+    """Return whether an event has announced that the member's disk stopped being a replica."""
+    return any(
+        event.version == member.unplaced_in and event.reason_code is ReasonCode.DISK_UNPLACED
+        for event in state.events
+    )
 
 
 def _tier_event(
     after: TierMap, command: Command, node: str, old: TierRecord, new: TierRecord
 ) -> Event:
-    ref = str(TierRef(node, new.tier))
+    """Build the event for a tier that has changed its state, or is newly or no longer suspect."""
     if isinstance(command, DiskReadOnly):
-        why = new.why if new.is_read_only else "its disk takes writes again"
-        return _event(after, command, ref, old.state, new.state, why)
-    return _event(
+        # The record's reason and evidence still describe an earlier change.
+        reason = new.why if new.is_read_only else "its disk takes writes again"
+        code = None
+        evidence: Evidence = ()
+    else:
+        reason = new.reason
+        code = new.reason_code
+        evidence = new.evidence
+
+    return _create_event(
         after,
         command,
-        ref,
-        old.state,
-        new.state,
-        new.reason,
-        code=new.reason_code,
-        evidence=new.evidence,
+        ref=str(TierRef(node, new.tier)),
+        from_state=old.state,
+        to_state=new.state,
+        reason=reason,
+        code=code,
+        evidence=evidence,
     )
 
 
-def _event(
+def _create_event(
     after: TierMap,
     command: Command,
-    ref: str,
-    old: str,
-    new: str,
-    reason: str,
     *,
+    ref: str,
+    from_state: str,
+    to_state: str,
+    reason: str,
     code: ReasonCode | None = None,
     evidence: Evidence = (),
 ) -> Event:
+    """Build an event with the version of the new map, and the command's time and proposer."""
     return Event(
         version=after.version,
         time=command.time,
         ref=ref,
-        from_state=str(old),
-        to_state=str(new),
+        from_state=str(from_state),
+        to_state=str(to_state),
         by=command.by,
         reason=reason,
         evidence=evidence,

@@ -43,8 +43,8 @@ class Guard:
 
     The first two do not apply while all of those tiers are in one host or zone: `is_one_fault`.
 
-    For planned work they leave out the failed disks that other members stand in for:
-    `_written_off`.
+    For planned work, they ignore failed disks whose data other members already store:
+    `_failed_disks_with_substitutes`.
 
     A slow tier has a stricter rule: `refusal_of_slow`. Whether other members may stand in for a
     disk is decided by `refusal_of_unplacing`.
@@ -65,61 +65,82 @@ class Guard:
         """Return how many of this many members may have the same tier (say cold) out of service."""
         return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
 
-    def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str:
+    def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str | None:
         """Check whether a change of the tier map would take too many tiers out of service.
 
         Args:
             before: The current map.
             after: The map that the command would produce.
-            is_planned: The step is maintenance, such as a drain, and not a failure.
+            is_planned: The change is maintenance, such as a drain, and not a failure.
 
         Returns:
-            The reason to refuse the step; empty if the step is allowed.
+            The reason to refuse the change, or None if it is allowed.
         """
-        reasons = (self._refusal_in(tier, before, after, is_planned) for tier in TIERS)
-        found = next((reason for reason in reasons if reason), "")
-        return found or (_refusal_of_last_tier(before, after) if is_planned else "")
+        for tier in TIERS:
+            reason = self._check_limits(tier, before, after, is_planned=is_planned)
+            if reason is not None:
+                return reason
 
-    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap, is_planned: bool) -> str:
+        if is_planned and _has_available_tier(before) and not _has_available_tier(after):
+            return "no usable tier would be left in the whole cluster"
+        return None
+
+    def _check_limits(
+        self, tier: Tier, before: TierMap, after: TierMap, *, is_planned: bool
+    ) -> str | None:
         """Explain why a map change takes too many tiers of one kind (say cold) out of service.
 
         Both their number and their share of the members' weight are limited by ``max_unavailable``.
-        The result is empty if the change is allowed.
+        Returns None if the change is allowed.
         """
-        were_out = unavailable(before, tier)
-        are_out = unavailable(after, tier)
-        if not set(are_out) - set(were_out):
-            return ""
-        members = after.present
+        out_before = unavailable(before, tier)
+        out_after = set(unavailable(after, tier))
+        if out_after.issubset(out_before):
+            return None
+
         if is_planned and tier is Tier.COLD:
-            are_out = tuple(node for node in are_out if node not in _written_off(after))
-        if is_one_fault(after, [m for m in members if m.id in are_out]):
-            return ""
+            out_after -= _failed_disks_with_substitutes(after)
+        members = after.present
+        affected = [member for member in members if member.id in out_after]
+        if is_one_fault(after, affected):
+            return None
+
         allowed = self.allowed_out(len(members))
-        if len(are_out) > allowed:
-            return _too_many_out_text(tier, were_out, len(members), allowed)
-        share = _weight_share(members, are_out)
-        if len(are_out) > 1 and share > self.max_unavailable + _ROUNDING:
+        if len(affected) > allowed:
+            return _describe_too_many_out(tier, out_before, len(members), allowed)
+
+        weight_share = _total_weight(affected) / _total_weight(members)
+        if len(affected) > 1 and weight_share > self.max_unavailable + _ROUNDING:
             return (
-                f"{share:.0%} of the weight of all {tier} tiers would be out; "
+                f"{weight_share:.0%} of the weight of all {tier} tiers would be out; "
                 f"max_unavailable allows {self.max_unavailable:.0%}"
             )
-        return ""
+        return None
 
 
-def _written_off(tier_map: TierMap) -> set[str]:
-    """Return the members whose failed disks are ignored when deciding if a drain is safe.
+def _failed_disks_with_substitutes(tier_map: TierMap) -> set[str]:
+    """Return the ids of the members with a failed disk whose data other members already store.
 
-    Other members already store the data in place of these disks. The result is empty unless enough
-    working disks remain for all replicas.
+    Such disks are ignored when deciding if a drain is safe, provided that enough working disks
+    remain for all replicas.
     """
-    working = [m for m in tier_map.present if m.is_placed and has_working_disk(m)]
+    working = [member for member in tier_map.present if _is_working_replica(member)]
     if len(working) < tier_map.copies:
         return set()
-    return {m.id for m in tier_map.up if not (m.is_placed or _is_healthy(m.tier(Tier.COLD)))}
+
+    return {
+        member.id
+        for member in tier_map.up
+        if not member.is_placed and not _is_healthy(member.tier(Tier.COLD))
+    }
 
 
-def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
+def _is_working_replica(member: Member) -> bool:
+    """Return whether the member's disk works, and counts as a copy of its entries."""
+    return member.is_placed and has_working_disk(member)
+
+
+def refusal_of_unplacing(tier_map: TierMap, node: str) -> str | None:
     """Check whether other members may store the replicas of a member's failed or drained disk.
 
     At least half of all disks must still work, unless all missing disks are in one host or zone
@@ -127,13 +148,15 @@ def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
     or have nowhere to go.
 
     Returns:
-        The reason to refuse; empty if other members may take over.
+        The reason to refuse, or None if other members may take over.
     """
-    present = tier_map.present
-    missing = [m for m in present if m.id == node or not (m.is_placed and has_working_disk(m))]
-    if 2 * len(missing) <= len(present) or is_one_fault(tier_map, missing):
-        return ""
-    return f"only {len(present) - len(missing)} of {len(present)} disks could take its copies"
+    members = tier_map.present
+    without_disk = [m for m in members if m.id == node or not _is_working_replica(m)]
+    if 2 * len(without_disk) <= len(members) or is_one_fault(tier_map, without_disk):
+        return None
+
+    working_count = len(members) - len(without_disk)
+    return f"only {working_count} of {len(members)} disks could take its copies"
 
 
 def _is_healthy(record: TierRecord) -> bool:
@@ -143,53 +166,62 @@ def _is_healthy(record: TierRecord) -> bool:
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
     """Return whether losing all these members counts as a single fault, however many they are.
 
-    That is so if they share a host or zone that has fewer than half of the lease grantors, so that
-    the cluster can do without that host or zone.
-
-    Grantors are the few nodes that monitor all members and grant them leases to serve.
+    That is so if they share a host or zone that the cluster can do without. It must have fewer than
+    half of the grantors, which are the nodes that monitor the members and grant them leases.
     """
-    ids = tier_map.grantors
-    grantors = [m for m in tier_map.members if m.id in ids]
-    for level in attrgetter("machine"), attrgetter("domain"):
-        shared = set(map(level, members))
-        if len(shared) == 1 and 2 * sum(level(m) in shared for m in grantors) < len(ids):
+    grantor_ids = tier_map.grantors
+    grantors = [member for member in tier_map.members if member.id in grantor_ids]
+
+    # Try grouping by host first, and then by zone.
+    for group_of in (attrgetter("machine"), attrgetter("domain")):
+        groups = {group_of(member) for member in members}
+        lost_grantors = [grantor for grantor in grantors if group_of(grantor) in groups]
+        if len(groups) == 1 and 2 * len(lost_grantors) < len(grantor_ids):
             return True
     return False
 
 
-def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
+def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     """Check whether a slow tier may be taken out of service.
 
-    A slow tier is better than none. It is taken out only if all other tiers of its class are in
-    service, and at least two remain. A backfilling member counts as out, because the slow tier may
-    have the only copies of entries that the member lacks. Members on the slow tier's host may share
-    its disk, and are ignored if the cluster can do without that host.
+    A slow tier is better than none. It is taken out only if all other tiers of its kind are in
+    service, and at least MIN_OTHER_TIERS of them exist.
 
     Returns:
-        The reason to keep the tier in service; empty if the tier may be taken out.
+        The reason to keep the tier in service, or None if the tier may be taken out.
     """
-    slow = tier_map.member(ref.node)
-    same_host = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
-    ignored = {m.id for m in same_host} if is_one_fault(tier_map, same_host) else {ref.node}
+    # Members on the same host may share the slow disk. Ignore them if the host is dispensable.
+    ignored = {ref.node}
+    slow_member = tier_map.member(ref.node)
+    if slow_member is not None:
+        same_host = [m for m in tier_map.present if m.machine == slow_member.machine]
+        if is_one_fault(tier_map, same_host):
+            ignored = {member.id for member in same_host}
+
     others = [member for member in tier_map.present if member.id not in ignored]
     for member in others:
-        if lack := _why_no_substitute(member, ref.tier):
+        problem = _why_no_substitute(member, ref.tier)
+        if problem is not None:
             return (
-                f"{member.id}/{ref.tier} is {lack}; a slow tier stays in service unless all "
+                f"{member.id}/{ref.tier} is {problem}; a slow tier stays in service unless all "
                 "others are"
             )
+
     if len(others) < MIN_OTHER_TIERS:
         return f"fewer than {MIN_OTHER_TIERS} other {ref.tier} tiers would be left"
-    return ""
+    return None
 
 
-def _why_no_substitute(member: Member, tier: Tier) -> str:
-    """Why this member's tier cannot take over from a slow tier; empty if it can."""
+def _why_no_substitute(member: Member, tier: Tier) -> str | None:
+    """Explain why this member's tier cannot take over from a slow tier; None if it can."""
     if not is_available(member, tier):
         return "already out"
     if member.tier(tier).suspect:
         return "failing"
-    return "still backfilling" if member.backfilling else ""
+    if member.backfilling:
+        # The slow tier may have the only copies of the entries that this member is still missing.
+        return "still backfilling"
+    return None
 
 
 def is_available(member: Member, tier: Tier) -> bool:
@@ -203,24 +235,20 @@ def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
     return tuple(m.id for m in tier_map.present if not is_available(m, tier))
 
 
-def _weight_share(members: Sequence[Member], out: tuple[str, ...]) -> float:
-    """Return the fraction of all members' total weight that the members in ``out`` have."""
-    return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
+def _total_weight(members: Sequence[Member]) -> float:
+    return sum(member.weight for member in members)
 
 
-def _too_many_out_text(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
+def _describe_too_many_out(
+    tier: Tier, were_out: tuple[str, ...], members: int, allowed: int
+) -> str:
+    """Word the refusal for a change that would exceed the ``allowed`` number of tiers out."""
     verb = "is" if len(were_out) == 1 else "are"
     named = listed(f"{node}/{tier}" for node in were_out)
     already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
     return f"{already} ({named}); max_unavailable allows {allowed}"
 
 
-def _refusal_of_last_tier(before: TierMap, after: TierMap) -> str:
-    """Return a refusal if the change takes the cluster's last usable tier out of service, or ""."""
-    if _count_usable(after) or not _count_usable(before):
-        return ""
-    return "no usable tier would be left in the whole cluster"
-
-
-def _count_usable(tier_map: TierMap) -> int:
-    return sum(is_available(m, tier) for m in tier_map.members for tier in TIERS)
+def _has_available_tier(tier_map: TierMap) -> bool:
+    """Return whether any tier of any member is in service."""
+    return any(is_available(member, tier) for member in tier_map.members for tier in TIERS)

@@ -1,4 +1,6 @@
-"""The rules for nodes that join, stop, are removed, or are readmitted.
+"""Handles the tier map commands for nodes that join, stop, are removed, or are readmitted.
+
+Each join of a node has a unique id, called its incarnation.
 
 `MemberState` describes each state. The usual path runs along the top:
 
@@ -45,7 +47,7 @@ from tiercluster.tiermap.types import (
 )
 
 from .reports import without_reports_of
-from .stops import must_stop_first, with_complete, with_stop
+from .stops import must_stop_first, record_complete_disk, with_stop
 from .verdicts import (
     Verdict,
     current_member,
@@ -53,7 +55,7 @@ from .verdicts import (
     noop,
     refused,
     stale,
-    taken_out,
+    take_out_of_service,
     unknown,
     with_member,
 )
@@ -63,151 +65,180 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     """Add a new member to the tier map, or record that a known member has restarted or rejoined."""
     if tier_map.cluster and command.cluster != tier_map.cluster:
         return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
+
+    # The first voter to join tells the map which voters are configured.
     if not tier_map.raft_voters:
         tier_map = replace(tier_map, first_voters=command.voters)
+
     member = tier_map.member(command.node)
     if member is None:
-        return _join_first(tier_map, command)
+        return _add_new_member(tier_map, command)
     if member.state is NodeState.LEFT:
         return refused(f"{member.id} was permanently {member.reason or 'removed'}")
     if member.incarnation == command.incarnation:
-        return _joined_already(member)
-    # A join replaces only the incarnation that its proposer has seen:
+        return _answer_duplicate_join(member)
+
+    # A join replaces only the incarnation that its proposer has seen. Without this check:
     #   1. A node proposes its join, and dies. The proposal is still on its way.
     #   2. The node starts again, joins as a new incarnation, and serves.
-    #   3. The old join is committed. Unchecked, it would put the dead process in its place.
+    #   3. The old join is committed, and replaces the live process with the dead one.
     if member.incarnation != command.expected:
         return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
-    noted = with_complete(tier_map, member.id, command.complete_in)
-    return _join(noted, _rejoined(tier_map, member, command), command)
+
+    rejoined_member = _update_rejoining_member(tier_map, member, command)
+    tier_map = record_complete_disk(tier_map, member.id, command.complete_in)
+    return _accept_join(tier_map, rejoined_member, command)
 
 
-def _joined_already(member: Member) -> Verdict:
+def _answer_duplicate_join(member: Member) -> Verdict:
     """Answer a duplicate of a join command that the tier map has already applied.
 
     The duplicate is a no-op while the member is UP. If the member has gone DOWN since, the command
-    is stale: the node must join under a new incarnation (the id of one period of membership).
+    is stale, and the node must join under a new incarnation.
     """
     if member.state is NodeState.UP:
         return noop(f"{member.id} has joined as {member.incarnation} already")
     return stale(f"{member.incarnation} of {member.id} is over; it needs a new incarnation")
 
 
-def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
+def _add_new_member(tier_map: TierMap, command: NodeJoined) -> Verdict:
     """Add a node that joins for the first time, unless the cluster has reached MAX_MEMBERS."""
     if command.expected:
         return stale(f"{command.node} is not a member, so it has no earlier incarnation")
-    roomy = _make_room(tier_map)
-    if len(roomy.members) >= MAX_MEMBERS:
+
+    map_with_room = _make_room(tier_map)
+    if len(map_with_room.members) >= MAX_MEMBERS:
         return refused(f"the cluster has {MAX_MEMBERS} members, which is the limit")
-    return _join(
-        roomy, _newcomer(replace(command, raft=_raft_address_of(tier_map, command))), command
-    )
+
+    member = _create_member(command, _choose_raft_address(tier_map, command))
+    return _accept_join(map_with_room, member, command)
 
 
-def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
+def _choose_raft_address(tier_map: TierMap, command: NodeJoined) -> str:
     """Choose the Raft address to record for a joining node; empty for a non-voter.
 
     A voter may change its address. But once the map has voters, a node's own settings can neither
     give it a vote nor take its vote away.
     """
-    voters = dict(tier_map.raft_voters)
-    if not voters:
+    voter_addresses = dict(tier_map.raft_voters)
+    if not voter_addresses:
         return command.raft
-    return (command.raft or voters[command.node]) if command.node in voters else ""
+    if command.node not in voter_addresses:
+        return ""
+    return command.raft or voter_addresses[command.node]
 
 
-def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
+def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
     """Put the joining member into the map.
 
     The first member founds the cluster, and fixes the shared settings. A later member with
     different settings is told that they are ignored.
     """
-    if not command.expected and _joins_drained_machine(tier_map, member):
-        why = f"{member.first_member} is drained"
-        out = tuple(
-            replace(r, admin=AdminState.OUT, reason=why, reason_code=ReasonCode.DRAINED)
-            for r in member.tiers
-        )
-        member = replace(member, tiers=out)
-    if not tier_map.cluster and not tier_map.members:
-        founded = replace(
+    is_first_join = not command.expected
+    if is_first_join and _joins_drained_machine(tier_map, member):
+        member = _mark_all_tiers_drained(member)
+
+    is_founder = not tier_map.cluster and not tier_map.members
+    if is_founder:
+        founded_map = replace(
             tier_map,
             max_unavailable=command.max_unavailable,
             replicas=command.replicas,
             founded=command.incarnation,
             hash_secret=command.hash_secret,
         )
-        return done(_with_joined(founded, member, command))
-    unused = [
-        *_ignored_limit_notice(tier_map, command),
-        *_ignored_replicas_notice(tier_map, command),
-    ]
-    if not unused:
-        return done(_with_joined(tier_map, member, command))
-    noted = replace(member, reason="; ".join((member.reason, *unused)))
-    return done(_with_joined(tier_map, noted, command), noted.reason)
+        return done(_with_joined_member(founded_map, member, command))
+
+    notices = _describe_ignored_settings(tier_map, command)
+    if not notices:
+        return done(_with_joined_member(tier_map, member, command))
+
+    reason = "; ".join([member.reason, *notices])
+    member = replace(member, reason=reason)
+    return done(_with_joined_member(tier_map, member, command), reason)
+
+
+def _mark_all_tiers_drained(member: Member) -> Member:
+    """Return a new shard's record with its tiers out of service, as its machine is drained."""
+    reason = f"{member.first_member} is drained"
+    tiers = tuple(
+        replace(record, admin=AdminState.OUT, reason=reason, reason_code=ReasonCode.DRAINED)
+        for record in member.tiers
+    )
+    return replace(member, tiers=tiers)
 
 
 def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
-    """Whether a new member must start drained, because its machine's other members are.
+    """Return whether a new member is an additional shard of a node that is completely drained.
 
     An operator who drained a machine expects it to hold nothing, even after shards are added.
-    Readmitted members that have not joined yet are ignored.
     """
-    node_of = with_member(tier_map, member).started_as()
-    node = node_of[member.id]
-    others = [m for m in tier_map.present if node_of[m.id] == node and m.incarnation]
-    states = {record.admin for other in others for record in other.tiers}
-    return node != member.id and bool(states) and AdminState.IN not in states
+    node_by_member = with_member(tier_map, member).started_as()
+    node = node_by_member[member.id]
+    if node == member.id:
+        return False  # It is the node's first shard, or the node has no shards.
+
+    # A readmitted shard has no incarnation until it joins, and is ignored until then.
+    other_shards = [
+        other
+        for other in tier_map.present
+        if node_by_member[other.id] == node and other.incarnation
+    ]
+    admin_states = {record.admin for shard in other_shards for record in shard.tiers}
+    return bool(other_shards) and AdminState.IN not in admin_states
 
 
-def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
+def _with_joined_member(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
     """Return the tier map with the record of a member that has just joined or rejoined.
 
-    The member's earlier reports of unreachable nodes are removed. The very first join also sets the
-    cluster's name.
+    The very first join also sets the cluster's name.
     """
-    # Reports by an earlier incarnation of this node do not count for the new one.
-    after = without_reports_of({member.id}, with_member(tier_map, member))
+    after = with_member(tier_map, member)
+    # What this node has reported as unreachable before it rejoined no longer counts.
+    after = without_reports_of({member.id}, after)
     return replace(after, cluster=tier_map.cluster or command.cluster)
 
 
-def _ignored_replicas_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
-    """Return a notice if the node's ``replicas`` differs from the cluster's."""
-    agreed = tier_map.replicas
-    if agreed == command.replicas:
-        return []
-    return [f"the cluster uses replicas = {agreed}; this node's {command.replicas} is ignored"]
+def _describe_ignored_settings(tier_map: TierMap, command: NodeJoined) -> list[str]:
+    """Return a notice for each setting in which the joining node differs from the cluster."""
+    notices = []
 
-
-def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
-    """Return a notice if the node's ``max_unavailable`` differs from the cluster's."""
     # Compare as printed: a third may be written with more or fewer digits.
-    agreed = f"{tier_map.max_unavailable:g}"
-    offered = f"{command.max_unavailable:g}"
-    if agreed == offered:
-        return []
-    return [f"the cluster uses max_unavailable = {agreed}; this node's {offered} is ignored"]
+    cluster_limit = f"{tier_map.max_unavailable:g}"
+    node_limit = f"{command.max_unavailable:g}"
+    if cluster_limit != node_limit:
+        notices.append(
+            f"the cluster uses max_unavailable = {cluster_limit}; "
+            f"this node's {node_limit} is ignored"
+        )
+
+    if tier_map.replicas != command.replicas:
+        notices.append(
+            f"the cluster uses replicas = {tier_map.replicas}; "
+            f"this node's {command.replicas} is ignored"
+        )
+    return notices
 
 
 def _make_room(tier_map: TierMap) -> TierMap:
-    """Free a place for a new member in a full map, by forgetting the non-voter that left first.
+    """If the map is full, forget the non-voter that was removed first, to fit in a new member.
 
-    LEFT members otherwise stay listed, which keeps them from rejoining.
+    Removed members otherwise stay listed, which keeps them from rejoining.
     """
-    left = [m for m in tier_map.members if m.state is NodeState.LEFT and not m.votes]
-    if len(tier_map.members) < MAX_MEMBERS or not left:
+    removed = [m for m in tier_map.members if m.state is NodeState.LEFT and not m.votes]
+    if len(tier_map.members) < MAX_MEMBERS or not removed:
         return tier_map
-    oldest = min(left, key=lambda m: (m.since_version, m.id))
+
+    oldest = min(removed, key=lambda member: (member.since_version, member.id))
     return replace(tier_map, members=tuple(m for m in tier_map.members if m is not oldest))
 
 
-def _newcomer(command: NodeJoined) -> Member:
+def _create_member(command: NodeJoined, raft_address: str) -> Member:
+    """Build the record of a node that joins for the first time."""
     return Member(
         id=command.node,
         address=command.address,
-        raft=command.raft,
+        raft=raft_address,
         weight=command.weight,
         incarnation=command.incarnation,
         reason="joined",
@@ -218,23 +249,14 @@ def _newcomer(command: NodeJoined) -> Member:
     )
 
 
-def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
-    """Build the record of a known member that joins again, after a restart or after being DOWN.
-
-    Each tier whose contents can no longer be trusted gets a new generation number, which
-    invalidates its old entries.
-    """
-    keeps_cold = bool(command.disk_of) and command.disk_of == _valid_disk(tier_map, member)
-    if command.has_crashed and not tier_map.is_stopped:
-        keeps_cold = False
-    keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
-    if keeps_cold and command.has_crashed and len(tier_map.present) == 1:
-        # The node has just synced its ledger, and has no replica to serve while probes run.
-        member = replace(member, tiers=tuple(map(_healthy, member.tiers)))
+def _update_rejoining_member(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
+    """Build the record of a known member that joins again, after a restart or after being DOWN."""
+    keeps_disk = _is_disk_current(tier_map, member, command)
+    reason = "restarted" if member.state is NodeState.UP else f"came back after {member.state}"
     return replace(
         member,
         address=command.address,
-        raft=_raft_address_of(tier_map, command),
+        raft=_choose_raft_address(tier_map, command),
         weight=command.weight,
         host=command.host,
         zone=command.zone,
@@ -244,43 +266,68 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         unreachable_by=(),
         lost_by=(),
         stopping=False,
-        disk_of=command.disk_of if keeps_cold else "",
-        has_crashed=keeps_cold and command.has_crashed,
-        reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
+        disk_of=command.disk_of if keeps_disk else "",
+        has_crashed=keeps_disk and command.has_crashed,
+        reason=reason,
         reason_code=ReasonCode.JOINED,
-        tiers=tuple(r if keeps_all else _after_restart(r, keeps_cold) for r in member.tiers),
+        tiers=_tiers_after_rejoin(tier_map, member, command, keeps_disk=keeps_disk),
     )
 
 
-def _valid_disk(tier_map: TierMap, member: Member) -> str:
-    """Return which earlier run of a rejoining member has left a disk that is still up to date.
+def _tiers_after_rejoin(
+    tier_map: TierMap, member: Member, command: NodeJoined, *, keeps_disk: bool
+) -> tuple[TierRecord, ...]:
+    """Return the records of a rejoining member's tiers, with outdated contents invalidated."""
+    records = member.tiers
 
-    The run is identified by its incarnation id. The result is empty if the disk may be outdated,
-    because other members may have taken over its keys.
+    is_only_member = len(tier_map.present) == 1
+    if keeps_disk and command.has_crashed and is_only_member:
+        # Skip the health probes: the node has just written to its disk successfully, and no replica
+        # could serve while the probes run.
+        records = tuple(_mark_healthy(record) for record in records)
+
+    is_same_process = process_of(command.disk_of) == process_of(command.incarnation)
+    if keeps_disk and is_same_process:
+        return records  # The entries in memory are as current as those on disk.
+    return tuple(_reset_after_restart(record, keeps_disk=keeps_disk) for record in records)
+
+
+def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> bool:
+    """Return whether the entries on a rejoining member's disk are still up to date.
+
+    ``command.disk_of`` is the incarnation that wrote the disk, and is empty if none did.
     """
-    # A disk that was closed cleanly may still be out of date:
+    if not command.disk_of:
+        return False
+    if tier_map.is_stopped:
+        # The map has recorded which disk the stopped cluster waits for.
+        return command.disk_of == member.disk_of
+    if command.has_crashed:
+        return False
+
+    # Even a disk that was closed cleanly may be out of date:
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
-    # While A serves in the map, no other member has taken over A's keys, so the disk is current.
-    if tier_map.is_stopped:
-        return member.disk_of
-    return member.incarnation if member.serves else ""
+    # But while the map still shows A as serving, no other member has taken over A's keys.
+    return member.serves and command.disk_of == member.incarnation
 
 
-def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
+def _reset_after_restart(record: TierRecord, *, keeps_disk: bool) -> TierRecord:
     """Return a tier's record as it is after the node has restarted.
 
-    Hot and warm come back empty and healthy. Cold keeps its health, and starts a new generation,
-    which hides the outdated entries, unless the disk is still current (``keeps_cold``). An
-    operator's drain stays in force.
+    The memory tiers come back empty and healthy. The disk tier (cold) keeps its health. Unless the
+    disk is still current, its generation is raised, which invalidates its entries. An operator's
+    drain stays in force.
     """
     if record.tier is not Tier.COLD:
-        return _emptied(record)
-    generation = record.generation + (0 if keeps_cold else 1)
+        return _mark_healthy_and_empty(record)
+
+    generation = record.generation if keeps_disk else record.generation + 1
     return replace(record, generation=generation, suspect=False)
 
 
-def _healthy(record: TierRecord) -> TierRecord:
+def _mark_healthy(record: TierRecord) -> TierRecord:
+    """Return the tier's record marked as UP, because its node has restarted."""
     return replace(
         record,
         health=Health.UP,
@@ -290,9 +337,9 @@ def _healthy(record: TierRecord) -> TierRecord:
     )
 
 
-def _emptied(record: TierRecord) -> TierRecord:
+def _mark_healthy_and_empty(record: TierRecord) -> TierRecord:
     """Mark the tier healthy, and invalidate all its entries by raising its generation number."""
-    return replace(_healthy(record), generation=record.generation + 1, suspect=False)
+    return replace(_mark_healthy(record), generation=record.generation + 1, suspect=False)
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
@@ -306,8 +353,12 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is already {member.state}")
-    after = with_member(tier_map, taken_out(member, NodeState.DOWN, ReasonCode.STOPPED, "stopped"))
-    return node_stopped(with_stop(tier_map), command) if must_stop_first(after) else done(after)
+
+    stopped_member = take_out_of_service(member, NodeState.DOWN, ReasonCode.STOPPED, "stopped")
+    after = with_member(tier_map, stopped_member)
+    if must_stop_first(after):
+        return node_stopped(with_stop(tier_map), command)
+    return done(after)
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
@@ -322,19 +373,30 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
         return noop(f"{member.id} has already left")
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
-    code = ReasonCode.REMOVED_BY_FORCE if member.has_tier else ReasonCode.REMOVED
-    removed = "removed while UP" if member.has_tier else "removed"
-    reason = brief(f"{removed} by {command.by}" if command.by else removed)
-    after = with_member(tier_map, taken_out(member, NodeState.LEFT, code, reason))
-    return done(
-        replace(after, voter_change=NO_CHANGE) if _is_voter_change_blocked(after) else after
-    )
+
+    if member.has_tier:
+        code = ReasonCode.REMOVED_BY_FORCE
+        reason = "removed while UP"
+    else:
+        code = ReasonCode.REMOVED
+        reason = "removed"
+    if command.by:
+        reason = brief(f"{reason} by {command.by}")
+
+    after = with_member(tier_map, take_out_of_service(member, NodeState.LEFT, code, reason))
+    if _is_voter_change_blocked(after):
+        after = replace(after, voter_change=NO_CHANGE)
+    return done(after)
 
 
 def _is_voter_change_blocked(tier_map: TierMap) -> bool:
     """Return whether a pending change of voters waits for confirmation from removed members."""
-    left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
-    return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
+    next_voters = tier_map.next_voters
+    removed = [voter.id for voter in next_voters if voter.state is NodeState.LEFT]
+
+    is_new_voter_removed = tier_map.voter_change.learner in removed
+    is_majority_impossible = 2 * len(removed) >= len(next_voters)
+    return is_new_voter_removed or is_majority_impossible
 
 
 def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
@@ -343,8 +405,10 @@ def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     The member is marked DOWN, its old entries are invalidated, and its last join is forgotten.
     """
     reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
-    tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)
-    back = replace(
+    tiers = tuple(
+        _mark_healthy_and_empty(replace(record, admin=AdminState.IN)) for record in member.tiers
+    )
+    readmitted = replace(
         member,
         state=NodeState.DOWN,
         incarnation="",
@@ -354,4 +418,4 @@ def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
         reason_code=ReasonCode.READMITTED,
         tiers=tiers,
     )
-    return done(with_member(tier_map, back))
+    return done(with_member(tier_map, readmitted))

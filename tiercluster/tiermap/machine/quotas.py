@@ -16,8 +16,13 @@ from .verdicts import Verdict, done, noop, refused
 
 
 def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
-    limits = dict(tier_map.quotas) | {command.namespace: command.limit_bytes}
-    quotas = tuple(sorted(quota for quota in limits.items() if quota[1]))
+    """Set the quota of a namespace, or remove the quota if the limit is 0 bytes."""
+    limits = dict(tier_map.quotas)
+    limits[command.namespace] = command.limit_bytes
+    quotas = tuple(
+        sorted((name, limit_bytes) for name, limit_bytes in limits.items() if limit_bytes)
+    )
+
     if quotas == tier_map.quotas:
         return noop("the quota is unchanged")
     if len(quotas) > MAX_QUOTAS:

@@ -1,4 +1,4 @@
-"""The rules for replication, and for planned moves of keys.
+"""Handles the tier map commands about replicas, and about planned moves of keys between members.
 
 A planned move copies the entries first, even with ``replicas = 1``.
 
@@ -58,103 +58,137 @@ from .verdicts import (
 
 
 def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
-    """Record that a joining or lagging member has copied all the entries that it lacked.
+    """Record that a joining or lagging member has copied all the entries that it was missing.
 
     The member then counts as a full owner and replica. The command is rejected as stale if the
-    member may have missed further writes since it sent the command.
+    member may have missed further writes since its map version ``command.known``.
     """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
     if not member.backfilling and not member.catching_up:
         return noop(f"{member.id} serves already")
+
     # The member was complete when it proposed this, but may not be now:
     #   1. C has received all its entries, and proposes NodeBackfilled.
     #   2. Before that is committed, an owner loses touch with C, and ReplicaOutOfSync is committed.
     #   3. That owner acknowledges writes that C does not get.
-    #   4. NodeBackfilled is committed. Unchecked, C would own those keys with their older values.
-    # If keys have changed owner instead, their replicas may have started over (`ReplicaState`).
+    #   4. NodeBackfilled is committed. C would now own those keys with their older values.
     if member.out_of_sync_version > command.known:
         return stale(
             f"{member.id} was cut off from an owner in version {member.out_of_sync_version}"
         )
+    # If keys have changed owner, their replicas may have had to start over.
     if tier_map.ring_version > command.known:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
+
     after = with_member(tier_map, replace(member, backfilling=False, catching_up=()))
-    return done(after, f"{member.id} {'serves' if member.backfilling else 'has caught up'}")
+    result = "serves" if member.backfilling else "has caught up"
+    return done(after, f"{member.id} {result}")
 
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
-    """End a rebalance: switch to the new ring, and let the new members serve.
+    """End a rebalance: switch to the new hash ring, and let the new members serve.
 
-    The command is stale if a member or the ring has changed since the proposer saw that all copies
-    were complete.
-
-    The ring is the consistent-hashing assignment of keys to members.
+    The command is stale if a member or the ring has changed since map version ``command.known``, in
+    which the proposer saw that all copies were complete.
     """
     if not tier_map.old_ring:
         return noop("all keys are already placed by the current ring")
-    late = next((m.id for m in tier_map.members if m.changed_in > command.known), None)
-    if late is not None:
-        return stale(f"{late} has changed since version {command.known}")
+    for member in tier_map.members:
+        if member.changed_in > command.known:
+            return stale(f"{member.id} has changed since version {command.known}")
     if tier_map.ring_version > command.known:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
-    placed = {node for node, *_ in tier_map.old_ring}
-    members = tuple(
-        m if m.id in placed else replace(m, backfilling=False) for m in tier_map.members
-    )
-    after = replace(tier_map, old_ring=(), members=members)
+
+    in_old_ring = {node for node, *_ in tier_map.old_ring}
+    members = []
+    for member in tier_map.members:
+        if member.id in in_old_ring:
+            members.append(member)
+        else:
+            members.append(replace(member, backfilling=False))
+
+    after = replace(tier_map, old_ring=(), members=tuple(members))
     return done(after, "keys are placed among the present members")
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     """Let members that are stopping or being drained give up their slots.
 
-    The command is rejected as stale if the remaining members may lack some of their entries.
+    The command is rejected as stale if the remaining members may be missing some of their entries.
     """
     after = tier_map
-    serving = set[str]()  # the named members that still serve
+    leaving_owners = set[str]()
     for node, incarnation in ((command.node, command.incarnation), *command.along):
-        member = _member_to_hand_over(tier_map, node, incarnation, command.stops)
+        member = _member_to_hand_over(tier_map, node, incarnation, is_stopping=command.stops)
         if isinstance(member, Verdict):
             return member
-        stopping = member.stopping or command.stops  # its NodeStopping may have been lost
-        keeps = member.keeps_last_copies or node in command.keeping
-        released = replace(member, handed_over=True, stopping=stopping, keeps_last_copies=keeps)
-        after = with_member(after, released)
+
+        updated_member = replace(
+            member,
+            handed_over=True,
+            stopping=member.stopping or command.stops,  # Its NodeStopping may have been lost.
+            keeps_last_copies=member.keeps_last_copies or node in command.keeping,
+        )
+        after = with_member(after, updated_member)
         if member.serves:
-            serving.add(member.id)
-    who = command.node + (f" and {len(command.along)} more" if command.along else "")
-    if not serving:  # members that own no keys have nothing to hand over
-        return done(after, f"{who} is leaving")
-    others = after.serving
-    if not others:
-        return stale("no other member is serving")
-    if any(serving.intersection(m.out_of_sync) for m in others):
-        return stale(f"writes of {who} do not reach all others")
-    marked_in = (max(m.out_of_sync_version, m.unplaced_in) for m in others)
-    newest = max(tier_map.ring_version, *marked_in)
-    if newest > command.known:
-        return stale(OWNERS_CHANGED.format(newest))
+            leaving_owners.add(member.id)
+
+    names = _describe_leaving_members(command)
+    if not leaving_owners:  # Members that own no keys have nothing to hand over.
+        return done(after, f"{names} is leaving")
+
+    obstacle = _find_handover_obstacle(tier_map, after, command, leaving_owners)
+    if obstacle is not None:
+        return stale(obstacle)
+    return done(after, f"others have the keys of {names}")
+
+
+def _describe_leaving_members(command: HandedOver) -> str:
+    """Name the command's members for a message, such as ``n1 and 3 more``."""
+    if command.along:
+        return f"{command.node} and {len(command.along)} more"
+    return command.node
+
+
+def _find_handover_obstacle(
+    before: TierMap, after: TierMap, command: HandedOver, leaving_owners: set[str]
+) -> str | None:
+    """Explain why the remaining members may be missing entries of the leaving ones, or return None.
+
+    The proposer saw that they had all entries in map version ``command.known``.
+    """
+    remaining = after.serving
+    if not remaining:
+        return "no other member is serving"
+    if any(leaving_owners.intersection(member.out_of_sync) for member in remaining):
+        return f"writes of {_describe_leaving_members(command)} do not reach all others"
+
+    last_change = before.ring_version
+    for member in remaining:
+        last_change = max(last_change, member.out_of_sync_version, member.unplaced_in)
+    if last_change > command.known:
+        return OWNERS_CHANGED.format(last_change)
+
     # Without replicas, the next owners have copies only for as long as the member is leaving:
-    #   1. A is drained. B has copied its entries, and A proposes this.
-    #   2. A is restored, so B gives them up. A is drained again, and B begins anew.
-    #   3. The proposal is committed. Unchecked, B would own the keys without their entries.
-    if tier_map.copies == 1:
-        for member in tier_map.serving:
-            is_interrupted = member.changed_in > command.known or not member.is_leaving
-            if member.id in serving and is_interrupted:
-                return stale(f"the next owners may lack entries of {member.id}")
-    return done(after, f"others have the keys of {who}")
+    #   1. A is drained. B has copied its entries, and A proposes the handover.
+    #   2. A is restored, so B drops the copies. A is drained again, and B starts over.
+    #   3. The proposal is committed. B would now own the keys without their entries.
+    if before.copies == 1:
+        for member in before.serving:
+            was_interrupted = member.changed_in > command.known or not member.is_leaving
+            if member.id in leaving_owners and was_interrupted:
+                return f"the next owners may lack entries of {member.id}"
+    return None
 
 
 def _member_to_hand_over(
-    tier_map: TierMap, node: str, incarnation: str, stops: bool
+    tier_map: TierMap, node: str, incarnation: str, *, is_stopping: bool
 ) -> Member | Verdict:
     """Return the member if it still has to pass its keys on to others before a stop or drain.
 
-    Otherwise return the verdict for the command: the node is unknown, is not UP, has rejoined, has
-    passed its keys on already, or is back in service.
+    Otherwise return the verdict that says why it does not.
     """
     member = tier_map.member(node)
     if member is None:
@@ -163,46 +197,53 @@ def _member_to_hand_over(
         return stale(f"{member.id} has joined as {member.incarnation}, and is {member.state}")
     if member.lifecycle is MemberState.HANDED_OVER:
         return noop(f"{member.id} has handed over already")
-    if not stops and not member.is_going:
+
+    is_being_drained = member.is_going
+    if not is_stopping and not is_being_drained:
         return stale(f"{member.id} is in service again")
     return member
 
 
 def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict:
     """Record that an owner cannot reach a replica, so that writes stop waiting for that replica."""
-    member = _replica_of_proposer(tier_map, command)
-    if isinstance(member, Verdict):
-        return member
-    if command.by in member.out_of_sync:
-        return noop(f"{member.id} is already out of sync with {command.by}")
-    out_of_sync = replace(member, out_of_sync=tuple(sorted((*member.out_of_sync, command.by))))
-    return done(
-        with_member(tier_map, out_of_sync),
-        f"{member.id} is not replicating the keys of {command.by}",
-    )
+    replica = _find_reported_replica(tier_map, command)
+    if isinstance(replica, Verdict):
+        return replica
+
+    owner = command.by
+    if owner in replica.out_of_sync:
+        return noop(f"{replica.id} is already out of sync with {owner}")
+
+    out_of_sync = tuple(sorted((*replica.out_of_sync, owner)))
+    after = with_member(tier_map, replace(replica, out_of_sync=out_of_sync))
+    return done(after, f"{replica.id} is not replicating the keys of {owner}")
 
 
 def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     """Record that an owner reaches a replica again. The replica starts catching up."""
-    member = _replica_of_proposer(tier_map, command)
-    if isinstance(member, Verdict):
-        return member
-    if command.by not in member.out_of_sync:
-        return noop(f"{member.id} is not out of sync with {command.by}")
-    # The temporary replica must stay until this replica has caught up:
-    #   1. The owner acknowledges writes that only it and the temporary replica have.
-    #   2. The replica returns, without entries. The temporary replica would drop its copies.
-    #   3. The owner dies before the backfill, and keys that had two copies are lost.
-    out_of_sync = tuple(a for a in member.out_of_sync if a != command.by)
-    catching_up = tuple(sorted((*member.catching_up, command.by)))
-    in_sync = replace(member, out_of_sync=out_of_sync, catching_up=catching_up)
-    return done(
-        with_member(tier_map, in_sync), f"{member.id} is replicating the keys of {command.by}"
+    replica = _find_reported_replica(tier_map, command)
+    if isinstance(replica, Verdict):
+        return replica
+
+    owner = command.by
+    if owner not in replica.out_of_sync:
+        return noop(f"{replica.id} is not out of sync with {owner}")
+
+    # While the replica is marked as catching up, its temporary substitute stays. Without that:
+    #   1. The owner acknowledges writes that only the owner and the substitute have.
+    #   2. The replica returns without those entries, and the substitute drops its copies.
+    #   3. The owner dies before the replica has copied them, and keys that had two copies are lost.
+    updated_replica = replace(
+        replica,
+        out_of_sync=tuple(node for node in replica.out_of_sync if node != owner),
+        catching_up=tuple(sorted((*replica.catching_up, owner))),
     )
+    after = with_member(tier_map, updated_replica)
+    return done(after, f"{replica.id} is replicating the keys of {owner}")
 
 
 def visit(tier_map: TierMap, command: Visit) -> Verdict:
-    """Record the slots of which a returning member is temporarily an extra replica.
+    """Record the slots of which a returning member is temporarily an extra replica (it visits).
 
     If an outdated command arrives late, the member corrects the map with another command.
     """
@@ -213,11 +254,12 @@ def visit(tier_map: TierMap, command: Visit) -> Verdict:
         return noop(f"{member.id} visits those slots already")
     if not member.may_visit:
         return stale(f"{member.id} does not serve, or is out of sync")
+
     after = with_member(tier_map, replace(member, visits=command.slots))
     return done(after, f"{member.id} visits {len(command.slots)} slots")
 
 
-def _replica_of_proposer(
+def _find_reported_replica(
     tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
     """Return the replica that an owner's command reports on, or a rejection of the command.
@@ -228,10 +270,14 @@ def _replica_of_proposer(
     replica = up_member(tier_map, command.node, command.incarnation)
     if isinstance(replica, Verdict):
         return replica
+
     owner = up_member(tier_map, command.by, command.by_incarnation)
     if isinstance(owner, Verdict):
         return owner
-    return stale(f"{replica.id} cannot be out of sync with itself") if replica is owner else replica
+
+    if replica is owner:
+        return stale(f"{replica.id} cannot be out of sync with itself")
+    return replica
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
@@ -239,105 +285,138 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
 
     This decides which members must copy missing entries, which drained disks stop counting as
     replicas, and whether a rebalance begins. ``version`` is the version that ``after`` will get.
-
-    If no member serves, there is no source to copy from, so joining members serve at once.
     """
-    earlier = {m.id: m for m in before.members}
-    joined = {m.id for m in after.members if _starts_afresh(earlier.get(m.id), m)}
-    back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
-    is_still_up = {m.id: m.state is NodeState.UP and m.id not in joined for m in back}
-    members = tuple(
-        _with_replication_state(earlier.get(m.id), m, m.id in joined, is_still_up, version)
-        for m in back
-    )
-    if not any(m.serves for m in members):
-        # A member that serves as soon as it joins may keep its disk (`_valid_disk`).
-        members = tuple(
-            replace(m, backfilling=False, emptied_in=(was if m.id in joined else m).emptied_in)
-            for was, m in zip(back, members, strict=True)
-        )
-    after = replace(after, members=members, old_ring=_old_ring(before, after, members))
+    is_still_up = {
+        member.id: member.state is NodeState.UP
+        and not _has_rejoined_or_left(before.member(member.id), member)
+        for member in after.members
+    }
+
+    members = []
+    for member in after.members:
+        previous = before.member(member.id)
+        updated_member = _clear_handover_if_back(previous, member)
+        members.append(_with_replication_state(previous, updated_member, is_still_up, version))
+
+    if not any(member.serves for member in members):
+        members = [_skip_backfill(member, before, after) for member in members]
+
+    old_ring = _old_ring(before, after, tuple(members))
+    after = replace(after, members=tuple(members), old_ring=old_ring)
     return with_drained_disks_unplaced(after, version)
+
+
+def _skip_backfill(member: Member, before: TierMap, after: TierMap) -> Member:
+    """Let a member serve without copying entries first, as no other member serves to copy from."""
+    member = replace(member, backfilling=False)
+    if not _has_rejoined_or_left(before.member(member.id), member):
+        return member
+
+    # A member that serves as soon as it joins may keep its disk. Starting its backfill has marked
+    # its entries as invalid, so undo that.
+    original = after.member(member.id)
+    assert original is not None
+    return replace(member, emptied_in=original.emptied_in)
 
 
 def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> RingEntries:
     """Return the previous hash ring, if it must keep assigning keys during a rebalance.
 
     It stays in force until all members have copied the entries that the new ring assigns to them.
-    The result is empty if the rings are equal, or if no member of the old ring serves.
+    The result is empty if no rebalance is needed.
     """
-    ring = after.old_ring or before.new_ring
-    placed = {node for node, *_ in ring}
-    is_served = any(m.serves and m.id in placed for m in members)
-    return ring if is_served and ring != after.new_ring else ()
+    ring_in_use = after.old_ring or before.new_ring
+    if ring_in_use == after.new_ring:
+        return ()
+
+    nodes_in_ring = {node for node, *_ in ring_in_use}
+    has_source = any(member.serves and member.id in nodes_in_ring for member in members)
+    return ring_in_use if has_source else ()
 
 
-def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
+def _clear_handover_if_back(previous: Member | None, member: Member) -> Member:
     """Let a member that gave up its keys for a stop or drain hold keys again, if it is back.
 
-    The flag ``handed_over`` is cleared if the member has restarted, or one of its tiers is usable
-    again.
-
-    Args:
-        was: The member in the previous map.
-        member: The member in the new map.
-        joined: The ids of the members whose replication state is reset (`_starts_afresh`).
+    It is back if it has rejoined, or if one of its tiers has become usable again. ``previous`` is
+    the member's record in the previous map.
     """
-    is_back = member.has_usable and not (was is not None and was.has_usable) and not member.stopping
-    if member.handed_over and (member.id in joined or is_back):
+    if not member.handed_over:
+        return member
+
+    had_usable_tier = previous is not None and previous.has_usable
+    is_restored = member.has_usable and not had_usable_tier and not member.stopping
+    if is_restored or _has_rejoined_or_left(previous, member):
         return replace(member, handed_over=False)
     return member
 
 
-def _starts_afresh(was: Member | None, member: Member) -> bool:
-    """Return whether to reset a member's replication state, after a new join or a removal."""
-    is_same = was is not None and was.incarnation == member.incarnation
-    return not is_same or member.state is NodeState.LEFT
+def _has_rejoined_or_left(previous: Member | None, member: Member) -> bool:
+    """Return whether a member is new, has rejoined, or is removed. That resets its replication."""
+    if previous is None:
+        return True
+    return previous.incarnation != member.incarnation or member.state is NodeState.LEFT
 
 
-def _begins_backfill(was: Member | None, member: Member) -> bool:
-    return member.has_tier and (was is None or _starts_afresh(was, member) or not was.has_tier)
+def _begins_backfill(previous: Member | None, member: Member) -> bool:
+    """Return whether a member must copy its entries, as it has just joined or regained a tier."""
+    if not member.has_tier:
+        return False
+    return previous is None or not previous.has_tier or _has_rejoined_or_left(previous, member)
 
 
 def with_backfills(before: TierMap, after: TierMap) -> TierMap:
     """Mark members that have just joined or regained a tier as still copying their entries.
 
-    This must happen before failure reports are evaluated, so that those members do not count as
-    serving when the map decides whether another member may be marked DOWN.
+    This must happen before failure reports are evaluated. Otherwise those members would count as
+    serving for a moment:
+
+    1. A is DOWN. B is reported too, but stays UP because too many members would be out.
+    2. A joins, empty. Now B may go DOWN, although it has the only copies of their entries.
     """
-    # Otherwise they would seem to serve for that moment:
-    #   1. A is DOWN. B is reported too, but the guard keeps it UP.
-    #   2. A joins, empty. That makes room for B to go DOWN, with the only copies of their entries.
     if before.is_stopped or after.is_stopped:
         return after
-    members = (
-        replace(m, backfilling=True) if _begins_backfill(before.member(m.id), m) else m
-        for m in after.members
-    )
+
+    members = []
+    for member in after.members:
+        if _begins_backfill(before.member(member.id), member):
+            members.append(replace(member, backfilling=True))
+        else:
+            members.append(member)
     return replace(after, members=tuple(members))
 
 
 def _with_replication_state(
-    was: Member | None, member: Member, is_fresh: bool, is_still_up: dict[str, bool], version: int
+    previous: Member | None, member: Member, is_still_up: dict[str, bool], version: int
 ) -> Member:
     """Update one member's replication fields after a change of the map.
 
-    A member starts to backfill when it joins, or regains a readable tier. When an owner dies or
-    restarts, its out-of-sync replicas move to ``catching_up``: they still lack its entries.
-    ``is_still_up`` says for each member whether it is UP with an unchanged incarnation.
+    Args:
+        previous: The member in the previous map; None if it is new.
+        member: The member in the new map.
+        is_still_up: For each member's id, whether it is UP and has not just rejoined.
+        version: The version of the new map.
     """
-    begins = _begins_backfill(was, member)
-    owners = (
-        () if is_fresh else sorted(is_still_up.keys() & {*member.out_of_sync, *member.catching_up})
-    )
-    out_of_sync = tuple(a for a in owners if a in member.out_of_sync and is_still_up[a])
-    is_newly_out_of_sync = bool(set(out_of_sync) - set(was.out_of_sync if was is not None else ()))
+    # Sort the owners whose writes this member has missed. Once such an owner has died or restarted,
+    # the member is no longer out of sync with it, but must still catch up on its entries.
+    out_of_sync = []
+    catching_up = []
+    if not _has_rejoined_or_left(previous, member):
+        missed_owners = {*member.out_of_sync, *member.catching_up} & is_still_up.keys()
+        for owner in sorted(missed_owners):
+            if owner in member.out_of_sync and is_still_up[owner]:
+                out_of_sync.append(owner)
+            else:
+                catching_up.append(owner)
+
+    out_of_sync_before = () if previous is None else previous.out_of_sync
+    is_newly_out_of_sync = any(owner not in out_of_sync_before for owner in out_of_sync)
+    begins_backfill = _begins_backfill(previous, member)
     return replace(
         member,
-        backfilling=member.has_tier and (begins or member.backfilling),
-        out_of_sync=out_of_sync,
-        catching_up=tuple(a for a in owners if a not in out_of_sync),
+        backfilling=member.has_tier and (begins_backfill or member.backfilling),
+        out_of_sync=tuple(out_of_sync),
+        catching_up=tuple(catching_up),
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
-        emptied_in=version if begins else member.emptied_in,
-        visits=member.visits if member.may_visit and not begins else (),
+        emptied_in=version if begins_backfill else member.emptied_in,
+        visits=member.visits if member.may_visit and not begins_backfill else (),
     )

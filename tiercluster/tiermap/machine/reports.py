@@ -1,4 +1,7 @@
-"""The rules of failure detection: who may report a member unreachable, and when it goes DOWN."""
+"""Marks a member DOWN once enough of the monitoring nodes (grantors) report it as unreachable.
+
+The grantors are a few nodes that monitor all members, and grant them leases to serve.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tiercluster.tiermap.types import (
 from . import guard
 from .guard import Guard
 from .stops import must_stop_first, with_stop
-from .verdicts import Verdict, current_member, done, noop, stale, taken_out, with_member
+from .verdicts import Verdict, current_member, done, noop, stale, take_out_of_service, with_member
 
 MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one domain
 
@@ -34,188 +37,218 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
 
     `normalize_reports` then decides which members have enough such reports to be marked DOWN.
     """
-    reporter = tier_map.member(command.by)
-    refusal = _refusal_of_reporter(tier_map, reporter, command)
-    # A report counts only against the incarnation that was silent:
-    #   1. A dies. B and C propose their reports, which are delayed.
-    #   2. A starts again, joins, and serves.
-    #   3. The reports are committed. Unchecked, they would vote out a healthy member.
-    named = (current_member(tier_map, *subject) for subject in command.about)
-    verdict = _combined_verdict(tier_map, [_reported(member, refusal, command) for member in named])
-    if verdict.after and must_stop_first(normalize_reports(verdict.after)):
+    reporter_rejection = _check_reporter(tier_map, command)
+
+    results: list[Member | Verdict] = []
+    for node, incarnation in command.about:
+        # A report counts only if the member has not rejoined since it was silent. Otherwise:
+        #   1. A dies. B and C propose their reports, which are delayed.
+        #   2. A starts again, joins, and serves.
+        #   3. The reports are committed, and a healthy member is marked DOWN.
+        member = current_member(tier_map, node, incarnation)
+        if isinstance(member, Verdict):
+            results.append(member)
+        else:
+            results.append(_add_report(member, command, reporter_rejection))
+    verdict = _combine_results(tier_map, results)
+
+    # If only stopping members would remain UP, record a cluster stop first, and then try again.
+    if verdict.after is not None and must_stop_first(normalize_reports(verdict.after)):
         return report_unreachable(with_stop(tier_map), command)
     return verdict
 
 
-def _refusal_of_reporter(
-    tier_map: TierMap, reporter: Member | None, command: ReportUnreachable
-) -> Verdict | None:
-    """Return a rejection unless the sender may report members as unreachable; None if it may.
+def _check_reporter(tier_map: TierMap, command: ReportUnreachable) -> Verdict | None:
+    """Return a rejection if the sender may not report members as unreachable, or else None.
 
-    The sender must be a grantor that is UP and has not restarted since. Grantors are the few nodes
-    that monitor all members and grant them leases to serve.
+    The sender must be a grantor that is UP, and must not have restarted since it sent the report.
     """
+    reporter = tier_map.member(command.by)
     if reporter is None or reporter.state is not NodeState.UP:
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
-    if command.by_incarnation not in ("", reporter.incarnation):
+    if command.by_incarnation and command.by_incarnation != reporter.incarnation:
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
-    return None if reporter.id in tier_map.grantors else stale(f"{reporter.id} is not a grantor")
+    if reporter.id not in tier_map.grantors:
+        return stale(f"{reporter.id} is not a grantor")
+    return None
 
 
-def _reported(
-    member: Member | Verdict, refusal: Verdict | None, command: ReportUnreachable
+def _add_report(
+    member: Member, command: ReportUnreachable, reporter_rejection: Verdict | None
 ) -> Member | Verdict:
     """Return the member's record with a note that the command's sender cannot reach the member.
 
     If the report is invalid or a duplicate, return a verdict that says so instead.
     """
-    if isinstance(member, Verdict):
-        return member
+    reporter = command.by
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is already {member.state}")
-    if refusal is not None or command.by == member.id:
-        return refusal or stale(f"{command.by} is not another member that is UP")
-    if command.by in (member.lost_by if command.lost else member.unreachable_by):
-        return noop(f"{command.by} has reported {member.id} already")
-    reports = tuple(sorted({*member.unreachable_by, command.by}))
-    lost_by = tuple(sorted({*member.lost_by, command.by})) if command.lost else member.lost_by
-    return replace(member, unreachable_by=reports, lost_by=lost_by)
+    if reporter_rejection is not None:
+        return reporter_rejection
+    if reporter == member.id:
+        return stale(f"{reporter} is not another member that is UP")
+
+    # "Lost" is a second, stronger report: the silence has lasted several timeouts.
+    earlier_reporters = member.lost_by if command.lost else member.unreachable_by
+    if reporter in earlier_reporters:
+        return noop(f"{reporter} has reported {member.id} already")
+
+    member = replace(member, unreachable_by=tuple(sorted({*member.unreachable_by, reporter})))
+    if command.lost:
+        member = replace(member, lost_by=tuple(sorted({*member.lost_by, reporter})))
+    return member
 
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
     """Withdraw a node's reports that members are unreachable, because it reaches them again."""
-    named = (current_member(tier_map, *subject) for subject in command.about)
-    return _combined_verdict(tier_map, [_withdrawn(member, command.by) for member in named])
+    reporter = command.by
+    results: list[Member | Verdict] = []
+    for node, incarnation in command.about:
+        member = current_member(tier_map, node, incarnation)
+        if isinstance(member, Verdict):
+            results.append(member)
+        elif reporter in member.unreachable_by:
+            results.append(_without_reports_by({reporter}, member))
+        else:
+            results.append(noop(f"{reporter or 'nobody'} does not report {member.id} unreachable"))
+
+    return _combine_results(tier_map, results)
 
 
-def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
-    """Return the member's record without node ``by``'s report that the member is unreachable.
-
-    If there is no such report, return a verdict that says so instead.
-    """
-    if isinstance(member, Verdict):
-        return member
-    if by not in member.unreachable_by:
-        return noop(f"{by or 'nobody'} does not report {member.id} unreachable")
-    return _without_reports_by({by}, member)
-
-
-def _combined_verdict(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
+def _combine_results(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
     """Combine the results of a command about several members into one verdict.
+
+    Each result is a member's new record, or a verdict that says why the member is unchanged.
 
     Returns:
         Success with all changed members in the map, or the first verdict if no member has changed.
     """
-    changed = {result.id: result for result in results if isinstance(result, Member)}
-    if not changed and isinstance(results[0], Verdict):
-        return results[0]
-    return done(replace(tier_map, members=tuple(changed.get(m.id, m) for m in tier_map.members)))
+    changed_members = {result.id: result for result in results if isinstance(result, Member)}
+    first_result = results[0]
+    if not changed_members and isinstance(first_result, Verdict):
+        return first_result
+
+    members = tuple(changed_members.get(member.id, member) for member in tier_map.members)
+    return done(replace(tier_map, members=members))
 
 
 def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
-    """Choose the grantors anew if the tier map is kept in etcd and the members have changed.
+    """Choose new grantors if the members, or their hosts or zones, have changed.
 
-    Grantors are the few nodes that monitor all members and grant them leases to serve. A changed
-    host or zone counts too. With Raft the voters are the grantors, and there is nothing to choose.
+    This applies only if the tier map is kept in etcd. With Raft, the voters are the grantors.
     """
-    were, are = ([(m.id, m.host, m.zone) for m in tier_map.present] for tier_map in (before, after))
-    if were == are or not after.is_on_etcd:
+    locations_before = [(member.id, member.host, member.zone) for member in before.present]
+    locations_after = [(member.id, member.host, member.zone) for member in after.present]
+    if locations_before == locations_after or not after.is_on_etcd:
         return after
-    chosen = _chosen_grantors(after.present)
-    return replace(
-        after, members=tuple(replace(m, grants_leases=m.id in chosen) for m in after.members)
-    )
+
+    grantors = _chosen_grantors(after.present)
+    members = tuple(replace(m, grants_leases=m.id in grantors) for m in after.members)
+    return replace(after, members=members)
 
 
 def _chosen_grantors(members: Sequence[Member]) -> set[str]:
     """Choose up to MAX_GRANTORS members to monitor the others and grant them leases to serve.
 
     A majority of them should survive the loss of one failure domain. So they are spread over zones,
-    or over hosts if there are too few zones. With at least MIN_DOMAINS domains, no domain gets half
-    of them. Current grantors are preferred.
+    or over hosts if there are too few zones.
     """
-    has_zones = len({m.domain for m in members}) >= MIN_DOMAINS
-    domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
-    rest = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
+    has_enough_zones = len({member.domain for member in members}) >= MIN_DOMAINS
+    domain_of: Callable[[Member], str] = attrgetter("domain" if has_enough_zones else "machine")
+
+    # Keep picking from the domain, and then the host, that has the fewest grantors so far.
+    # In a tie, prefer current grantors, and then members that are UP.
+    candidates = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
     chosen: list[Member] = []
-    while rest and len(chosen) < MAX_GRANTORS:
-        seats = Counter(map(domain, chosen))
-        on_host = Counter(m.machine for m in chosen)
-        chosen.append(min(rest, key=lambda m: (seats[domain(m)], on_host[m.machine])))
-        rest.remove(chosen[-1])
-    while len(seats := Counter(map(domain, chosen))) >= MIN_DOMAINS:
-        if 2 * max(seats.values()) < len(chosen):
-            break
+    while candidates and len(chosen) < MAX_GRANTORS:
+        per_domain = Counter(domain_of(member) for member in chosen)
+        per_host = Counter(member.machine for member in chosen)
+        best = min(candidates, key=lambda m: (per_domain[domain_of(m)], per_host[m.machine]))
+        chosen.append(best)
+        candidates.remove(best)
+
+    # Undo the last picks while one domain has half of the grantors.
+    while _has_dominant_domain([domain_of(member) for member in chosen]):
         chosen.pop()
-    return {m.id for m in chosen}
+    return {member.id for member in chosen}
+
+
+def _has_dominant_domain(grantor_domains: list[str]) -> bool:
+    """Return whether one domain has half of the grantors, although there are enough domains."""
+    per_domain = Counter(grantor_domains)
+    if len(per_domain) < MIN_DOMAINS:
+        return False
+    return 2 * max(per_domain.values()) >= len(grantor_domains)
 
 
 def normalize_reports(tier_map: TierMap) -> TierMap:
-    """Mark DOWN each member that half of the grantors report unreachable.
+    """Mark DOWN each member that half of the grantors report as unreachable.
 
-    Only reports by UP grantors count. Members therefore go DOWN one at a time, in the order of
-    their ids, and each loses its own reports before the next is judged.
-
-    Grantors are the few nodes that monitor all members and grant them leases to serve.
+    Only reports by grantors that are UP count. Members therefore go DOWN one at a time, in the
+    order of their ids, and each one's own reports are removed before the next is considered.
     """
     grantors = tier_map.grantors
     while True:
-        others = {
+        invalid_reporters = {
             m.id for m in tier_map.members if m.state is not NodeState.UP or m.id not in grantors
         }
-        tier_map = without_reports_of(others, tier_map)
-        accused = next(
-            (m for m in tier_map.members if _is_voted_out(m, len(grantors), tier_map)), None
-        )
-        if accused is None:
+        tier_map = without_reports_of(invalid_reporters, tier_map)
+
+        voted_out = (m for m in tier_map.members if _is_voted_out(m, len(grantors), tier_map))
+        member = next(voted_out, None)
+        if member is None:
             return tier_map
-        tier_map = with_member(tier_map, _voted_out(accused, grantors))
+        tier_map = with_member(tier_map, _mark_unreachable(member, grantors))
 
 
-def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
-    """Return whether enough monitoring nodes (grantors) miss the member to mark it DOWN.
-
-    Half of the grantors must report it unreachable. Once too many members are out of service, only
-    reports of a silence of several timeouts count: a busy host must not empty the cluster.
-    """
-    needed = half_of(grantors)
-    if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
+def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool:
+    """Return whether enough grantors report the member as unreachable to mark it DOWN."""
+    required_reports = half_of(grantor_count)
+    if member.state is not NodeState.UP or len(member.unreachable_by) < required_reports:
         return False
-    # Saving keeps all hosts busy at once, and a member that is DOWN cannot say what it has saved.
+
+    # A silence of several timeouts always counts.
+    if len(member.lost_by) >= required_reports:
+        return True
+
+    # After a shorter silence, the member may only be busy. In a cluster stop, all hosts are busy
+    # saving their entries, and a member that is DOWN could not report what it has saved.
     is_saving = tier_map.is_stopped and member.stopping
-    return len(member.lost_by) >= needed or (not is_saving and _is_room_for(member, tier_map))
+    return not is_saving and _can_do_without(member, tier_map)
 
 
-def _is_room_for(member: Member, tier_map: TierMap) -> bool:
+def _can_do_without(member: Member, tier_map: TierMap) -> bool:
     """Return whether this member may go DOWN without too many members being out of service.
 
     Members that are drained or still copying their entries count as already out, because this
-    member may have the only copy of entries that they lack.
+    member may have the only copy of entries that they are missing.
     """
-    present = tier_map.present
-    out = [m for m in present if m is member or not m.serves]
-    return len(out) <= Guard.of(tier_map).allowed_out(len(present)) or guard.is_one_fault(
-        tier_map, out
-    )
+    members = tier_map.present
+    out_of_service = [other for other in members if other is member or not other.serves]
+
+    allowed = Guard.of(tier_map).allowed_out(len(members))
+    return len(out_of_service) <= allowed or guard.is_one_fault(tier_map, out_of_service)
 
 
-def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
+def _mark_unreachable(member: Member, grantors: tuple[str, ...]) -> Member:
     """Mark the member DOWN, with a reason that names the nodes that reported it unreachable."""
-    by = member.unreachable_by
-    others = len(grantors) - 1 if member.id in grantors else len(grantors)
-    reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
-    return taken_out(member, NodeState.DOWN, ReasonCode.UNREACHABLE, brief(reason))
+    reporters = member.unreachable_by
+    other_grantors = [grantor for grantor in grantors if grantor != member.id]
+    names = ", ".join(reporters)
+    reason = f"unreachable from {len(reporters)} of its {len(other_grantors)} grantors ({names})"
+    return take_out_of_service(member, NodeState.DOWN, ReasonCode.UNREACHABLE, brief(reason))
 
 
 def without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
     """Remove from the map all unreachability reports that ``nodes`` have made."""
     if not any(nodes.intersection(m.unreachable_by) for m in tier_map.members):
         return tier_map
-    kept = tuple(_without_reports_by(nodes, m) for m in tier_map.members)
-    return replace(tier_map, members=kept)
+    members = tuple(_without_reports_by(nodes, m) for m in tier_map.members)
+    return replace(tier_map, members=members)
 
 
 def _without_reports_by(nodes: set[str], member: Member) -> Member:
+    """Return the member's record without the reports by ``nodes`` that it is unreachable."""
     return replace(
         member,
         unreachable_by=tuple(r for r in member.unreachable_by if r not in nodes),

@@ -1,4 +1,7 @@
-"""The rules for stopping and resuming the whole cluster (docs/design/persistence.md#cluster-stops).
+"""Handles the tier map commands that stop the whole cluster, and resume it from the saved disks.
+
+`Member.disk_of` is set for each member whose saved disk is still valid. See
+docs/design/persistence.md#cluster-stops.
 
     running --StopCluster, all UP members are stopping, or AwaitDisks--> stopped
        ^--------------------------ResumeCluster----------------------------+
@@ -33,17 +36,28 @@ from tiercluster.tiermap.types import (
 
 from . import guard
 from .replication import normalize_replicas
-from .verdicts import OWNERS_CHANGED, Verdict, done, noop, stale, taken_out, up_member, with_member
+from .verdicts import (
+    OWNERS_CHANGED,
+    Verdict,
+    done,
+    noop,
+    stale,
+    take_out_of_service,
+    up_member,
+    with_member,
+)
 
 
 def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
-    """Record that a member was asked to stop. It serves on until others have copied its entries."""
+    """Record that a member was asked to stop. It serves until others have copied its entries."""
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
     if member.stopping:
         return noop(f"{member.id} is already stopping")
-    return done(with_member(tier_map, replace(member, stopping=True)), f"{member.id} is stopping")
+
+    after = with_member(tier_map, replace(member, stopping=True))
+    return done(after, f"{member.id} is stopping")
 
 
 def stop_cluster(tier_map: TierMap) -> Verdict:
@@ -76,8 +90,12 @@ def with_stop(tier_map: TierMap) -> TierMap:
     """
     if tier_map.is_stopped:
         return tier_map
-    members = (replace(m, disk_of=m.incarnation if m.has_tier else "") for m in tier_map.members)
-    return replace(tier_map, members=tuple(members), stop=ClusterStop(tier_map.version + 1))
+
+    members = []
+    for member in tier_map.members:
+        disk_of = member.incarnation if member.has_tier else ""
+        members.append(replace(member, disk_of=disk_of))
+    return replace(tier_map, members=tuple(members), stop=ClusterStop(since=tier_map.version + 1))
 
 
 def must_stop_first(after: TierMap) -> bool:
@@ -98,25 +116,36 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
         return member
     if not tier_map.is_stopped:
         return stale("the cluster is running")
-    known = {m.id for m in tier_map.members}
-    reports = {report.node: report for report in tier_map.stop.saved if report.node in known}
-    reports[member.id] = Saved(member.id, member.incarnation, command.entries, command.lost)
-    stop = replace(tier_map.stop, saved=tuple(reports[node] for node in sorted(reports)))
+
+    # Keep the latest report of each member that is still in the map.
+    stop = tier_map.stop
+    reports = {report.node: report for report in stop.saved if tier_map.member(report.node)}
+    reports[member.id] = Saved(
+        node=member.id, incarnation=member.incarnation, entries=command.entries, lost=command.lost
+    )
+    stop = replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
+
     if member.id in stop.served and command.is_replicated:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
-    after = with_complete(replace(tier_map, stop=stop), member.id, command.complete_in)
+
+    after = replace(tier_map, stop=stop)
+    after = record_complete_disk(after, member.id, command.complete_in)
     return done(after, f"{member.id} has closed its disk")
 
 
-def with_complete(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
-    """Record that a member had all its entries when the cluster stopped.
+def record_complete_disk(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
+    """Return the map with a note that a member had all its entries when the cluster stopped.
 
-    The claim counts only if ``complete_in`` is the last map version before the stop.
+    The member claims that for map version ``complete_in``. The claim counts only if that is the
+    last version before the stop, and the member was serving then.
     """
     stop = tier_map.stop
-    if node not in stop.served or complete_in + 1 != stop.since:
+    last_running_version = stop.since - 1
+    if node not in stop.served or complete_in != last_running_version:
         return tier_map
-    return replace(tier_map, stop=replace(stop, complete=tuple(sorted({*stop.complete, node}))))
+
+    complete = tuple(sorted({*stop.complete, node}))
+    return replace(tier_map, stop=replace(stop, complete=complete))
 
 
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
@@ -127,94 +156,125 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     """
     if not tier_map.is_stopped or tier_map.stop.since != command.since:
         return stale("that stop is over")
+
     # A process from before the stop may have missed the stop and still serve: it must go DOWN.
-    missing = {m.id for m in tier_map.up if not tier_map.is_back(m)}
-    if missing := missing | set(tier_map.awaited).difference(command.late):
+    not_restarted = {member.id for member in tier_map.up if not tier_map.is_back(member)}
+    still_awaited = set(tier_map.awaited) - set(command.late)
+    missing = not_restarted | still_awaited
+    if missing:
         return stale(f"{min(missing)} is not back")
-    members = _without_needless_ledgers(tier_map, tuple(map(_at_resumption, tier_map.members)))
-    members = _with_whole_members(tier_map, members)
-    # Make `normalize_replicas` treat exactly the members without valid disks as newly joined.
-    earlier = (
-        m if m.disk_of or m.state is not NodeState.UP else _without_incarnation(m) for m in members
-    )
+
+    members = tuple(_give_up_if_absent(member) for member in tier_map.members)
+    members = _discard_needless_disks(tier_map, members)
+    members = _mark_intact_members(tier_map, members)
     after = replace(tier_map, members=members, stop=NO_STOP)
-    before = replace(after, members=tuple(earlier))
+
+    before = _as_if_diskless_members_were_new(after)
     return done(normalize_replicas(before, after, tier_map.version + 1))
 
 
-def _at_resumption(member: Member) -> Member:
-    """Return a member's record for the moment when a stopped cluster serves again.
+def _as_if_diskless_members_were_new(tier_map: TierMap) -> TierMap:
+    """Make up a previous map in which the running members without valid disks had not joined yet.
 
-    If the member has not returned, its saved disk is marked invalid, because it will now miss
-    writes.
+    Given this map, `normalize_replicas` makes exactly those members copy their entries.
+    """
+    members = []
+    for member in tier_map.members:
+        if member.state is NodeState.UP and not member.disk_of:
+            members.append(replace(member, incarnation=""))
+        else:
+            members.append(member)
+    return replace(tier_map, members=tuple(members))
+
+
+def _give_up_if_absent(member: Member) -> Member:
+    """Invalidate a member's saved disk if the stopped cluster resumes without the member.
+
+    The disk will miss writes from now on.
     """
     if member.state is NodeState.UP:
         return member
     if not member.disk_of:
-        return taken_out(member, member.state, member.reason_code, member.reason)
+        return take_out_of_service(member, member.state, member.reason_code, member.reason)
+
     reason = "not back in time when the cluster started"
-    return taken_out(replace(member, disk_of=""), member.state, ReasonCode.LATE, reason)
+    return take_out_of_service(replace(member, disk_of=""), member.state, ReasonCode.LATE, reason)
 
 
-def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
+def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
     """Discard the disks of crashed members, if other members have saved better copies.
 
-    A crashed member's disk has only the persistent entries (its ledger). If only one host or zone
-    has crashed, the other members have saved copies of all its entries. The crashed members then
-    backfill, like any member that crashes alone.
+    After a crash, a disk has only the persistent entries. If only one host or zone has crashed, the
+    other members have saved copies of all its entries. The crashed members then copy those, like
+    any member that crashes alone.
     """
-    placed = {node for node, *_ in tier_map.ring}  # a new member has had nothing to lose
-    present = [m for m in members if m.state is not NodeState.LEFT and m.id in placed]
-    lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
-    # While a single server grows into a cluster, new members have votes before they have copies.
-    has_copies = _is_one_of_several(lacking, present) and (
-        guard.is_one_fault(tier_map, lacking) or _have_others_saved(tier_map, present, lacking)
-    )
-    if tier_map.copies == 1 or not (has_copies or _are_others_complete(tier_map, members)):
+    if tier_map.copies == 1:
         return members
+    if not (_have_replicas_survived(tier_map, members) or _are_others_complete(tier_map, members)):
+        return members
+
     return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
 
 
-def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
+def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
+    """Return whether entries are missing only in one host or zone, and others have their copies."""
+    # A new member is not in the hash ring yet, and has had nothing to lose.
+    nodes_in_ring = {node for node, *_ in tier_map.ring}
+    holders = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
+    incomplete = [m for m in holders if m.has_crashed or m.backfilling or not m.disk_of]
+
+    # `is_one_fault` counts votes, which is not enough here: while a single server grows into a
+    # cluster, new members have votes before they have copies.
+    if not _are_in_one_domain(incomplete, holders):
+        return False
+    return guard.is_one_fault(tier_map, incomplete) or _have_others_saved(
+        tier_map, holders, incomplete
+    )
+
+
+def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
     """Mark the members that kept all their entries through a stop in which other members crashed.
 
-    Their ``whole_in`` is set to the next map version. Their replicas are better copies than those
-    on the disks of the crashed owners, because they include the entries that are not persistent
-    (`maintenance/restart.py`).
+    Their replicas are better copies than those on the disks of the crashed owners, which have only
+    the persistent entries. The mark is `Member.whole_in`, and is 0 for all other members.
     """
-    has_crashed = any(m.disk_of and m.has_crashed for m in members)
-    complete = tier_map.stop.complete if has_crashed else ()
-    whole = {m.id for m in members if m.id in complete and _has_its_replicas(m)}
-    version = tier_map.version + 1
-    return tuple(replace(m, whole_in=version if m.id in whole else 0) for m in members)
+    has_any_crashed = any(member.disk_of and member.has_crashed for member in members)
+    next_version = tier_map.version + 1
+
+    marked_members = []
+    for member in members:
+        is_intact = member.id in tier_map.stop.complete and _has_current_replicas(member)
+        whole_in = next_version if has_any_crashed and is_intact else 0
+        marked_members.append(replace(member, whole_in=whole_in))
+    return tuple(marked_members)
 
 
-def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
-    """Return whether all members but ``lacking`` reported saving their data at the cluster stop.
+def _have_others_saved(tier_map: TierMap, holders: list[Member], incomplete: list[Member]) -> bool:
+    """Return whether all ``holders`` but the ``incomplete`` ones reported saving at the stop.
 
-    ``lacking`` are the members whose disks do not have all their entries. The reports show that the
-    others' replicas can replace those disks, however many Raft votes the lacking members have.
-    Replicas on a disk that was closed without a quorum, and so without a report, may be invalid.
+    If so, their replicas can replace the incomplete disks, however many Raft votes those members
+    have. Replicas on a disk that was closed without a quorum, and so without a report, may be
+    invalid.
     """
-    saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
-    unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
-    return unreported <= {m.id for m in lacking}
+    reported_disks = {(report.node, report.incarnation) for report in tier_map.stop.saved}
+    incomplete_ids = {member.id for member in incomplete}
+    others = [member for member in holders if member.id not in incomplete_ids]
+    return all((member.id, member.disk_of) in reported_disks for member in others)
 
 
 def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
     """Return whether exactly one member, host or zone is missing entries after a cluster stop.
 
-    Only the members that served until the stop are considered, and some of them must have all their
-    entries on a valid disk. Members that had stopped serving by then do not matter: others had
-    taken their places.
+    Only the members that served until the stop are considered. The others had been replaced by
+    then.
     """
     stop = tier_map.stop
-    served = [m for m in members if m.id in stop.served]
-    lacking = [m for m in served if m.id not in stop.complete or not _has_its_replicas(m)]
-    return _is_one_of_several(lacking, served)
+    served = [member for member in members if member.id in stop.served]
+    incomplete = [m for m in served if m.id not in stop.complete or not _has_current_replicas(m)]
+    return _are_in_one_domain(incomplete, served)
 
 
-def _has_its_replicas(member: Member) -> bool:
+def _has_current_replicas(member: Member) -> bool:
     """Return whether a member's saved disk holds up-to-date replicas after a cluster stop.
 
     The disk must be valid and readable, and the member must not have crashed or missed any writes.
@@ -223,65 +283,76 @@ def _has_its_replicas(member: Member) -> bool:
     return bool(member.disk_of) and member.tier(Tier.COLD).is_readable and not is_behind
 
 
-def _is_one_of_several(some: list[Member], members: list[Member]) -> bool:
-    """Return whether ``some`` are confined to one of several failure domains of ``members``.
+def _are_in_one_domain(affected: list[Member], all_members: list[Member]) -> bool:
+    """Return whether the affected members share a failure domain, and other domains exist too.
 
     A failure domain is a single member, a host or a zone.
     """
-    return any(
-        len(set(map(level, some))) == 1 and len(set(map(level, members))) > 1
-        for level in map(attrgetter, ("id", "machine", "domain"))
-    )
-
-
-def _without_incarnation(member: Member) -> Member:
-    return replace(member, incarnation="")
+    for domain_of in (attrgetter("id"), attrgetter("machine"), attrgetter("domain")):
+        affected_domains = {domain_of(member) for member in affected}
+        all_domains = {domain_of(member) for member in all_members}
+        if len(affected_domains) == 1 and len(all_domains) > 1:
+            return True
+    return False
 
 
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     """Apply the side effects of a tier map change on replication and on a cluster-wide stop.
 
     A running cluster updates its replication state, and is marked as stopped once all UP members
-    are stopping. A stopped cluster keeps its assignment of keys, and its stopping members go DOWN
-    together once all have saved their entries to disk.
+    are stopping. ``version`` is the version that ``after`` will get.
     """
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
-        if not after.up or not all(m.stopping for m in after.up):
+        are_all_stopping = bool(after.up) and all(member.stopping for member in after.up)
+        if not are_all_stopping:
             return after
+        # `with_stop` dates the stop one version after the map that it is given.
         after = with_stop(replace(after, version=version - 1))
     elif before.is_stopped:
-        after = replace(after, old_ring=before.ring if before.ring != after.new_ring else ())
+        # A stopped cluster keeps its assignment of keys, even if members come or go.
+        old_ring = before.ring if before.ring != after.new_ring else ()
+        after = replace(after, old_ring=old_ring)
+
     if not before.is_stopped:
-        after = replace(after, stop=replace(after.stop, served=tuple(m.id for m in before.serving)))
-    earlier = {m.id: m for m in before.members}
-    are_done = all(after.stop.report_of(m) for m in after.members if m.stopping)
-    members = (
-        taken_out(m, NodeState.DOWN, ReasonCode.STOPPED, "stopped")
-        if m.stopping and are_done
-        else m
-        for m in after.members
-    )
-    return replace(
-        after,
-        members=tuple(_while_stopped(earlier.get(m.id), m, after.has_ledgers) for m in members),
-    )
+        last_serving = tuple(member.id for member in before.serving)
+        after = replace(after, stop=replace(after.stop, served=last_serving))
+
+    return _update_stopped_members(before, after)
 
 
-def _while_stopped(was: Member | None, member: Member, has_ledgers: bool) -> Member:
-    """Adjust a member's changed record for the rules that apply while the cluster is stopped.
+def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
+    """Update the members of a stopped cluster: they go DOWN together, once all have saved."""
+    have_all_saved = all(after.stop.report_of(m) is not None for m in after.members if m.stopping)
 
-    Going DOWN with a valid disk does not complete a drain, which continues after the restart. The
-    saved disk stops being valid if its contents are invalidated, if the member is removed, or if it
-    becomes unreadable. A failed disk stays valid if it may still hold the ledger (``has_ledgers``).
+    members = []
+    for member in after.members:
+        updated = member
+        if member.stopping and have_all_saved:
+            updated = take_out_of_service(member, NodeState.DOWN, ReasonCode.STOPPED, "stopped")
+
+        previous = before.member(member.id)
+        if previous is not None:
+            updated = _check_saved_disk(previous, updated, has_ledgers=after.has_ledgers)
+        members.append(updated)
+    return replace(after, members=tuple(members))
+
+
+def _check_saved_disk(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
+    """Return a member of a stopped cluster, with ``disk_of`` cleared if its disk became invalid.
+
+    ``has_ledgers`` says that the members keep persistent entries on their disks.
     """
-    if was is None:
-        return member
-    if (was.state, member.state) == (NodeState.UP, NodeState.DOWN) and member.disk_of:
-        member = replace(member, tiers=was.tiers)
-    cold = member.tier(Tier.COLD)
-    is_same = cold.generation == was.tier(Tier.COLD).generation
-    is_of_use = cold.is_readable or (has_ledgers and cold.admin is AdminState.IN)
-    if is_same and is_of_use and member.state is not NodeState.LEFT:
-        return member
-    return replace(member, disk_of="")
+    # Going DOWN normally completes a drain. With a valid disk, the drain continues after the start.
+    has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
+    if has_gone_down and member.disk_of:
+        member = replace(member, tiers=previous.tiers)
+
+    disk = member.tier(Tier.COLD)
+    was_emptied = disk.generation != previous.tier(Tier.COLD).generation
+    # Even a failed disk may still hold persistent entries, unless it was drained.
+    is_useful = disk.is_readable or (has_ledgers and disk.admin is AdminState.IN)
+
+    if was_emptied or not is_useful or member.state is NodeState.LEFT:
+        return replace(member, disk_of="")
+    return member

@@ -1,4 +1,4 @@
-"""The rules for tiers that fail, recover, are drained, or are restored.
+"""Handles the tier map commands for storage tiers that fail, recover, are drained, or are restored.
 
 `tiermap/types.py` has the two state diagrams.
 """
@@ -57,23 +57,31 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     The command is refused if too many tiers would then be out of service. The tier then stays UP
     and is flagged as suspect, unless it was reported only for being slow.
     """
-    record = _current_record(tier_map, command.ref, command.generation)
+    record = _record_at_generation(tier_map, command.ref, command.generation)
     if isinstance(record, Verdict):
         return record
     if record.health is Health.DOWN:
         return noop(f"{command.ref} is already DOWN")
-    after = with_record(tier_map, command.ref, _failed(record, command))
-    refusal = guard.refusal_of_slow(tier_map, command.ref) if command.is_slow else ""
-    refusal = refusal or Guard.of(tier_map).refusal(tier_map, after)
-    if not refusal:
-        return done(after)
-    reason = brief(f"refused by the guard: {refusal}")
+
+    after = with_record(tier_map, command.ref, _mark_failed(record, command))
+    refusal = None
     if command.is_slow:
+        refusal = guard.refusal_of_slow(tier_map, command.ref)
+    if refusal is None:
+        refusal = Guard.of(tier_map).refusal(tier_map, after)
+    if refusal is None:
+        return done(after)
+
+    reason = brief(f"refused by the guard: {refusal}")
+    # A tier is flagged only once, so that repeated failures do not create new versions of the map.
+    if command.is_slow or record.suspect:
         return refused(reason)
-    return refused(reason, _suspected(tier_map, record, command, reason))
+    suspect_record = _mark_suspect(record, command, reason)
+    return refused(reason, after=with_record(tier_map, command.ref, suspect_record))
 
 
-def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
+def _mark_failed(record: TierRecord, command: TierFailed) -> TierRecord:
+    """Return the tier's record marked as DOWN, with the command's reason and evidence."""
     return replace(
         record,
         health=Health.DOWN,
@@ -84,81 +92,87 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
     )
 
 
-def _suspected(
-    tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
-) -> TierMap | None:
-    """Flag a failing tier as suspect: it stays UP because too many tiers are out of service.
-
-    Returns:
-        The new map; None if the tier is already marked, so that repeated failures make no new
-        versions.
-    """
-    if record.suspect:
-        return None
-    marked = replace(
+def _mark_suspect(record: TierRecord, command: TierFailed, reason: str) -> TierRecord:
+    """Flag a failing tier as suspect: it stays UP because too many tiers are out of service."""
+    return replace(
         record,
         suspect=True,
         reason=reason,
         reason_code=ReasonCode.SUSPECTED,
         evidence=command.evidence,
     )
-    return with_record(tier_map, command.ref, marked)
 
 
 def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
-    """Move a DOWN tier to RECOVERING after its first successful probe."""
-    record = _current_record(tier_map, command.ref, command.generation)
+    """Move a DOWN tier to RECOVERING after its first successful health probe."""
+    record = _record_at_generation(tier_map, command.ref, command.generation)
     if isinstance(record, Verdict):
         return record
     if record.health is Health.RECOVERING:
         return noop(f"{command.ref} is already RECOVERING")
     if record.health is Health.UP:
         return stale(f"{command.ref} is UP")
-    probed = replace(
+
+    recovering = replace(
         record,
         health=Health.RECOVERING,
         reason="a probe succeeded",
         reason_code=ReasonCode.PROBED,
         evidence=command.evidence,
     )
-    return done(with_record(tier_map, command.ref, probed))
+    return done(with_record(tier_map, command.ref, recovering))
 
 
 def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
     """Mark a node's tiers healthy again in the tier map, after they have passed their probes."""
     after = tier_map
-    for tier, generation, keep in command.about:
+    for tier, generation, keeps_entries in command.about:
         ref = TierRef(command.ref.node, tier)
-        record = _current_record(after, ref, generation)
+        record = _record_at_generation(after, ref, generation)
         if isinstance(record, Verdict):
             return record
+
         if record.health is not Health.UP or record.suspect:
-            after = with_record(after, ref, _recovered(record, command, keep=keep))
-    return noop(f"{command.ref} is already UP") if after is tier_map else done(after)
+            recovered = _mark_recovered(record, command, keeps_entries=keeps_entries)
+            after = with_record(after, ref, recovered)
+
+    if after is tier_map:
+        return noop(f"{command.ref} is already UP")
+    return done(after)
 
 
-def _recovered(record: TierRecord, command: TierRecovered, *, keep: bool) -> TierRecord:
-    """Mark one tier UP. Without ``keep``, a new generation number invalidates its entries."""
+def _mark_recovered(
+    record: TierRecord, command: TierRecovered, *, keeps_entries: bool
+) -> TierRecord:
+    """Return the tier's record marked as UP."""
+    if keeps_entries:
+        generation = record.generation
+        reason = "probes succeeded, its data is kept"
+    else:
+        generation = record.generation + 1  # This invalidates all entries in the tier.
+        reason = "probes succeeded"
+
     return replace(
         record,
         health=Health.UP,
         suspect=False,
-        generation=record.generation + (0 if keep else 1),
-        reason="probes succeeded" + (", its data is kept" if keep else ""),
+        generation=generation,
+        reason=reason,
         reason_code=ReasonCode.RECOVERED,
         evidence=command.evidence,
     )
 
 
-def _current_record(tier_map: TierMap, ref: TierRef, generation: int) -> TierRecord | Verdict:
-    """Return the tier's record, or a rejection if a command names another generation of it.
+def _record_at_generation(tier_map: TierMap, ref: TierRef, generation: int) -> TierRecord | Verdict:
+    """Return the tier's record, or a rejection if the tier is no longer at this generation.
 
-    A generation numbers one lifetime of a tier's contents; raising it invalidates the old entries.
-    A delayed command about earlier contents must neither fail nor recover the tier.
+    A tier's generation rises whenever its contents are invalidated. A delayed command about earlier
+    contents must neither fail nor recover the tier.
     """
     member = present_member(tier_map, ref.node)
     if isinstance(member, Verdict):
         return member
+
     record = member.tier(ref.tier)
     if record.generation != generation:
         return stale(f"{ref} is at generation {record.generation}")
@@ -171,99 +185,132 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
     Unless the drain is forced, it is refused as a whole if too many tiers would be out of service.
     """
     after = tier_map
-    changed = []
+    changed_members = []
     for node in (command.node, *command.along):
         member = present_member(after, node)
         if isinstance(member, Verdict):
             return member
-        if (draining := _draining(tier_map, member, command)) != member:
-            after = with_member(after, draining)
-            changed.append(draining)
-    if not changed:
-        return noop(f"{_subject(command.node, command.tiers)} already drained or draining")
-    refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
-    if refusal:
-        return refused(brief(f"refused by the guard: {refusal}; --force overrides it"))
+        draining_member = _start_member_drain(tier_map, member, command)
+        if draining_member != member:
+            after = with_member(after, draining_member)
+            changed_members.append(draining_member)
+
+    if not changed_members:
+        subject = _start_sentence_about(command.node, command.tiers)
+        return noop(f"{subject} already drained or draining")
+
+    if not command.force:
+        refusal = _refusal_of_drain(tier_map, after, changed_members)
+        if refusal is not None:
+            return refused(brief(f"refused by the guard: {refusal}; --force overrides it"))
     return done(after)
 
 
-def _draining(tier_map: TierMap, member: Member, command: Drain) -> Member:
+def _start_member_drain(tier_map: TierMap, member: Member, command: Drain) -> Member:
     """Return the member's record with the command's tiers marked as being drained.
 
     A drain normally waits until other members have copied the data. A forced drain skips that wait
     if no other member can take the data.
     """
-    changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
-    others = [m for m in tier_map.up if m.id not in (command.node, *command.along)]
+    draining_member = _update_tiers(
+        member, command.tiers, lambda record: _start_tier_drain(record, member, command)
+    )
+
+    drained_nodes = (command.node, *command.along)
+    other_members = [other for other in tier_map.up if other.id not in drained_nodes]
     if command.tiers == (Tier.COLD,):
-        has_taker = any(map(has_working_disk, others))
+        can_move_data = any(has_working_disk(other) for other in other_members)
     else:
-        has_taker = any(other.has_usable for other in others)
-    return _given_up(changed, command.tiers) if command.force and not has_taker else changed
+        can_move_data = any(other.has_usable for other in other_members)
+
+    if command.force and not can_move_data:
+        return _stop_waiting_for_copies(draining_member, command.tiers)
+    return draining_member
 
 
 def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
     """Let a member's stalled forced drains finish without waiting for their data to be copied.
 
-    Data that no other member has copied by then is lost.
+    Data that no other member has copied by then is lost. A drain that was forced after the sender's
+    map version (``command.known``) keeps waiting.
     """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    tiers = tuple(r.tier for r in member.tiers if r.is_forced and r.since_version <= command.known)
-    if not tiers:
+
+    stalled_tiers = tuple(
+        record.tier
+        for record in member.tiers
+        if record.is_forced and record.since_version <= command.known
+    )
+    if not stalled_tiers:
         return stale(f"no forced drain of {member.id} has waited since version {command.known}")
-    return done(with_member(tier_map, _given_up(member, tiers)))
+    return done(with_member(tier_map, _stop_waiting_for_copies(member, stalled_tiers)))
 
 
-def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
-    """Return the member with these tiers' forced drains no longer waiting for data to be copied.
+def _stop_waiting_for_copies(member: Member, tiers: tuple[Tier, ...]) -> Member:
+    """Return the member with the forced drains of these tiers no longer waiting for any copies.
 
     If the member has no usable tier left, it also gives up its keys at once.
     """
-    forced = [record for record in member.tiers if record.tier in tiers and record.is_forced]
     reason = "drain forced; no other node takes what is left"
-    given_up = [
-        replace(record, reason=reason, reason_code=ReasonCode.DRAIN_GIVEN_UP) for record in forced
+    given_up_records = [
+        replace(record, reason=reason, reason_code=ReasonCode.DRAIN_GIVEN_UP)
+        for record in member.tiers
+        if record.tier in tiers and record.is_forced
     ]
-    changed = with_records(member, *given_up)
-    if forced and changed.is_going:
-        return replace(changed, handed_over=True)  # entries that only this node has are lost
-    return changed
+    member = with_records(member, *given_up_records)
+
+    if given_up_records and member.is_going:
+        return replace(member, handed_over=True)  # Entries that only this node has are lost.
+    return member
 
 
-def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
-    """Explain why a drain is unsafe; return an empty string if it is allowed.
+def _refusal_of_drain(before: TierMap, after: TierMap, draining: list[Member]) -> str | None:
+    """Explain why a drain is unsafe, or return None if it is allowed.
 
     A drain is unsafe if too many tiers would be out of service, or if the cluster's only member
     would lose all its entries.
     """
-    reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
-    member = next((member for member in changed if member.is_going), None)
-    if member is not None and len(before.present) == 1:
-        reasons.append(
-            f"all entries of {member.id} would be lost, because no other node has replicas"
-        )
-    return "; ".join(filter(None, reasons))
+    reasons = []
+    too_many_out = Guard.of(before).refusal(before, after, is_planned=True)
+    if too_many_out is not None:
+        reasons.append(too_many_out)
+
+    fully_drained = [member.id for member in draining if member.is_going]
+    if fully_drained and len(before.present) == 1:
+        node = fully_drained[0]
+        reasons.append(f"all entries of {node} would be lost, because no other node has replicas")
+
+    return "; ".join(reasons) if reasons else None
 
 
-def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
+def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
     """Mark one tier DRAINING, or as already drained (OUT) if its node is not running."""
-    was_forced = record.reason_code in (ReasonCode.DRAIN_FORCED, ReasonCode.DRAIN_GIVEN_UP)
-    if record.admin is AdminState.DRAINING and command.force and not was_forced:
-        return replace(record, reason="drain forced", reason_code=ReasonCode.DRAIN_FORCED)
-    if record.admin is not AdminState.IN:
+    if record.admin is AdminState.OUT:
         return record
-    # DRAINED tells an operator that the disk may be pulled. A tier that has failed is still open
-    # and probed by its node, so it too waits until that node has closed it and proposed Drained.
-    if member.state is NodeState.UP:
-        admin = AdminState.DRAINING
-        reason = "drain forced" if command.force else "drain requested"
-        code = ReasonCode.DRAIN_FORCED if command.force else ReasonCode.DRAIN_REQUESTED
-    else:
+
+    if record.admin is AdminState.DRAINING:
+        # Repeating the command can only turn a normal drain into a forced one.
+        was_forced = record.reason_code in (ReasonCode.DRAIN_FORCED, ReasonCode.DRAIN_GIVEN_UP)
+        if command.force and not was_forced:
+            return replace(record, reason="drain forced", reason_code=ReasonCode.DRAIN_FORCED)
+        return record
+
+    # OUT tells an operator that the disk may be pulled. A running node keeps even a failed tier
+    # open, to probe it. So the tier stays DRAINING until the node reports that it has closed it.
+    if member.state is not NodeState.UP:
         admin = AdminState.OUT
-        reason = "drain requested; nothing there could be read"
         code = ReasonCode.DRAINED
+        reason = "drain requested; nothing there could be read"
+    elif command.force:
+        admin = AdminState.DRAINING
+        code = ReasonCode.DRAIN_FORCED
+        reason = "drain forced"
+    else:
+        admin = AdminState.DRAINING
+        code = ReasonCode.DRAIN_REQUESTED
+        reason = "drain requested"
     return replace(record, admin=admin, reason=reason, reason_code=code, evidence=())
 
 
@@ -274,15 +321,18 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
         return member
     if member.incarnation != command.incarnation:
         return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
-    changed = _with_each_tier(member, command.tiers, lambda record: _drained(record, command))
-    if changed != member:
-        return done(with_member(tier_map, changed))
+
+    updated = _update_tiers(member, command.tiers, lambda record: _finish_drain(record, command))
+    if updated != member:
+        return done(with_member(tier_map, updated))
+
+    subject = _start_sentence_about(command.node, command.tiers)
     if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
-        return noop(f"{_subject(command.node, command.tiers)} already drained")
-    return stale(f"{_subject(command.node, command.tiers)} not draining any more")
+        return noop(f"{subject} already drained")
+    return stale(f"{subject} not draining any more")
 
 
-def _drained(record: TierRecord, command: Drained) -> TierRecord:
+def _finish_drain(record: TierRecord, command: Drained) -> TierRecord:
     """Mark one tier OUT if it is still DRAINING."""
     if record.admin is not AdminState.DRAINING:
         return record
@@ -300,16 +350,20 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
+
     if member.state is NodeState.LEFT:
-        names_all_tiers = set(command.tiers) == set(TIERS)
-        return readmit(tier_map, member, command) if names_all_tiers else already_left(member.id)
-    changed = _with_each_tier(member, command.tiers, lambda record: _restore(record, member))
-    if changed == member:
-        return noop(f"{_subject(command.node, command.tiers)} already in service or recovering")
-    return done(with_member(tier_map, changed))
+        if set(command.tiers) == set(TIERS):
+            return readmit(tier_map, member, command)
+        return already_left(member.id)
+
+    updated = _update_tiers(member, command.tiers, lambda record: _restore_tier(record, member))
+    if updated == member:
+        subject = _start_sentence_about(command.node, command.tiers)
+        return noop(f"{subject} already in service or recovering")
+    return done(with_member(tier_map, updated))
 
 
-def _restore(record: TierRecord, member: Member) -> TierRecord:
+def _restore_tier(record: TierRecord, member: Member) -> TierRecord:
     """Return a tier's record as it is after an operator has put the tier back into service.
 
     A tier that may have been closed gets a new generation number, which invalidates its old
@@ -317,19 +371,19 @@ def _restore(record: TierRecord, member: Member) -> TierRecord:
     """
     match record.admin, record.health:
         case AdminState.OUT, _:
-            return _put_back(record, Health.RECOVERING, record.generation + 1)
+            return _mark_restored(record, Health.RECOVERING, record.generation + 1)
         case AdminState.DRAINING, _ if member.handed_over:
             # After the handover, the node may already have closed the tier.
-            return _put_back(record, Health.RECOVERING, record.generation + 1)
+            return _mark_restored(record, Health.RECOVERING, record.generation + 1)
         case AdminState.DRAINING, Health.UP:
-            return _put_back(record, Health.UP, record.generation)
+            return _mark_restored(record, Health.UP, record.generation)
         case (AdminState.DRAINING, _) | (_, Health.DOWN):
-            return _put_back(record, Health.RECOVERING, record.generation)
+            return _mark_restored(record, Health.RECOVERING, record.generation)
         case _:
             return record
 
 
-def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
+def _mark_restored(record: TierRecord, health: Health, generation: int) -> TierRecord:
     """Build the record of a tier that an operator has restored."""
     return replace(
         record,
@@ -343,14 +397,18 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
     )
 
 
-def _with_each_tier(
-    member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
+def _update_tiers(
+    member: Member, tiers: tuple[Tier, ...], update: Callable[[TierRecord], TierRecord]
 ) -> Member:
-    """Return the member with ``step`` applied to the record of each of these tiers."""
-    return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
+    """Return the member with ``update`` applied to the record of each of these tiers."""
+    new_records = [update(member.tier(tier)) for tier in set(tiers)]
+    return with_records(member, *new_records)
 
 
-def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
+def _start_sentence_about(node: str, tiers: tuple[Tier, ...]) -> str:
     """Begin a sentence about these tiers, such as ``n1/hot, n1/warm are``."""
-    names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
-    return f"{names} {'are' if len(tiers) > 1 else 'is'}"
+    if not tiers:
+        return f"no tier of {node} is"
+    names = ", ".join(f"{node}/{tier}" for tier in tiers)
+    verb = "are" if len(tiers) > 1 else "is"
+    return f"{names} {verb}"

@@ -1,4 +1,4 @@
-"""What the handlers of tier map commands share: their result type, lookups, and small edits."""
+"""The result of a tier map command (a `Verdict`), and helpers to look up and replace members."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tiercluster.tiermap.types import (
 
 OWNERS_CHANGED = "keys changed owner in version {}"
 
-_ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
+_MultiNodeCommand = TypeVar("_MultiNodeCommand", Restore, RemoveNode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,31 +72,36 @@ def refused(reason: str, after: TierMap | None = None) -> Verdict:
 
 
 def unknown(node: str) -> Verdict:
+    """Reject a command that names a node that is not in the map."""
     return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
 
 
-def for_all(
-    tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
+def apply_to_all_nodes(
+    tier_map: TierMap,
+    command: _MultiNodeCommand,
+    handler: Callable[[TierMap, _MultiNodeCommand], Verdict],
 ) -> Verdict:
     """Apply a command to several nodes atomically: ``command.node`` and all of ``command.along``.
 
-    The handler ``judge`` is called once for each node. If it rejects the command for any node, no
-    node changes.
+    The handler is called once for each node. If it rejects the command for any node, no node
+    changes.
     """
-    after = tier_map
+    new_map = tier_map
     for node in (*command.along, command.node):
-        verdict = judge(after, replace(command, node=node, along=()))
+        single_node_command = replace(command, node=node, along=())
+        verdict = handler(new_map, single_node_command)
         if verdict.code not in (OutcomeCode.DONE, OutcomeCode.NOOP):
             return verdict
-        after = verdict.after or after
-    return verdict if after is tier_map else done(after)
+        if verdict.after is not None:
+            new_map = verdict.after
+
+    if new_map is tier_map:
+        return verdict  # Nothing has changed, and the last verdict says why.
+    return done(new_map)
 
 
 def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """Return the member, or a rejection if the node is unknown or has another incarnation.
-
-    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
-    """
+    """Return the member, or a rejection if it is unknown or has rejoined since ``incarnation``."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -106,10 +111,7 @@ def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | V
 
 
 def up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """Return the member if it is UP with this incarnation, and otherwise a rejection.
-
-    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
-    """
+    """Return the member if it is UP and has not rejoined since ``incarnation``, or a rejection."""
     member = tier_map.member(node)
     if member is None or member.state is not NodeState.UP:
         return stale(f"{node or 'nobody'} is not a member that is UP")
@@ -127,13 +129,15 @@ def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
 
 
 def already_left(node: str) -> Verdict:
+    """Reject a command about a member that has been removed."""
     return stale(f"{node} has left the cluster")
 
 
 def with_member(tier_map: TierMap, member: Member) -> TierMap:
     """Return the map with this member added or replaced, keeping the members sorted by id."""
-    members = {m.id: m for m in tier_map.members} | {member.id: member}
-    return replace(tier_map, members=tuple(members[node] for node in sorted(members)))
+    members_by_id = {existing.id: existing for existing in tier_map.members}
+    members_by_id[member.id] = member
+    return replace(tier_map, members=tuple(members_by_id[node] for node in sorted(members_by_id)))
 
 
 def with_records(member: Member, *records: TierRecord) -> Member:
@@ -145,26 +149,31 @@ def with_records(member: Member, *records: TierRecord) -> Member:
 def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
     """Return the map with one tier's record replaced; unchanged if the node is unknown."""
     member = tier_map.member(ref.node)
-    return with_member(tier_map, with_records(member, record)) if member else tier_map
+    if member is None:
+        return tier_map
+    return with_member(tier_map, with_records(member, record))
 
 
-def taken_out(member: Member, state: NodeState, code: ReasonCode | None, reason: str) -> Member:
-    """Mark the member DOWN or LEFT.
+def take_out_of_service(
+    member: Member, state: NodeState, code: ReasonCode | None, reason: str
+) -> Member:
+    """Return the member marked as DOWN or LEFT, for the given reason.
 
     Its draining tiers count as drained, because nothing can be moved off them any more.
     """
-    records = (
+    drained_records = [
         replace(
-            r,
+            record,
             admin=AdminState.OUT,
             reason=f"drained when its node went {state}",
             reason_code=ReasonCode.DRAINED,
             evidence=(),
         )
-        for r in member.tiers
-        if r.admin is AdminState.DRAINING
-    )
-    out = replace(
+        for record in member.tiers
+        if record.admin is AdminState.DRAINING
+    ]
+
+    member = replace(
         member,
         state=state,
         reason=reason,
@@ -173,4 +182,4 @@ def taken_out(member: Member, state: NodeState, code: ReasonCode | None, reason:
         lost_by=(),
         stopping=False,
     )
-    return with_records(out, *records)
+    return with_records(member, *drained_records)

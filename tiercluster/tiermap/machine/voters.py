@@ -1,4 +1,4 @@
-"""The rules for changing the Raft voters.
+"""Handles the tier map commands that change which members vote in Raft.
 
     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
@@ -48,7 +48,7 @@ from .verdicts import (
     noop,
     refused,
     stale,
-    taken_out,
+    take_out_of_service,
     unknown,
     with_member,
 )
@@ -57,24 +57,33 @@ from .verdicts import (
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     """Apply an operator's request to add or remove a voter.
 
-    The request replaces any pending step of the autopilot, which promotes members until there are
-    three voters. A member that is denied a vote is not promoted until it joins again.
+    The request overrides the autopilot, which otherwise promotes members until there are three
+    voters.
     """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
-    pending = tier_map.voter_change
-    manual = replace(tier_map, voter_change=NO_CHANGE) if pending.is_automatic else tier_map
-    verdict = _begin_or_cancel(manual, member, command)
-    is_denied = not command.raft and manual.voter_change.learner != member.id
-    chosen = replace(member, declines_vote=True) if is_denied else member
-    is_news_to_autopilot = chosen != member or member.id == tier_map.autopilot.second
-    if verdict.code is OutcomeCode.NOOP and is_news_to_autopilot:
-        verdict = done(manual, verdict.reason)
+
+    if tier_map.voter_change.is_automatic:
+        tier_map = replace(tier_map, voter_change=NO_CHANGE)
+    verdict = _begin_or_cancel_change(tier_map, member, command)
+
+    # The autopilot must not promote a member whose vote the operator removes. That does not apply
+    # if the operator only cancels an earlier request to add the vote.
+    is_removal = not command.raft
+    updated_member = member
+    if is_removal and tier_map.voter_change.learner != member.id:
+        updated_member = replace(member, declines_vote=True)
+
+    # Even a request that changes no vote may have to be recorded for the autopilot.
+    affects_autopilot = updated_member != member or member.id == tier_map.autopilot.second
+    if verdict.code is OutcomeCode.NOOP and affects_autopilot:
+        verdict = done(tier_map, verdict.reason)
     if verdict.after is None:
         return verdict
-    after = replace(with_member(verdict.after, chosen), autopilot=AUTOPILOT_IDLE)
-    return done(after, verdict.reason)
+
+    after = with_member(verdict.after, updated_member)
+    return done(replace(after, autopilot=AUTOPILOT_IDLE), verdict.reason)
 
 
 def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
@@ -87,7 +96,10 @@ def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
         return member
     if not command.raft or member not in growth.next_in_line(tier_map):
         return stale(f"{member.id} is not next in line for a vote")
-    change = VoterChange(tier_map.version + 1, member.id, command.raft, is_automatic=True)
+
+    change = VoterChange(
+        since=tier_map.version + 1, node=member.id, raft=command.raft, is_automatic=True
+    )
     return done(replace(tier_map, voter_change=change), f"{member.id} has offered to vote")
 
 
@@ -99,54 +111,70 @@ def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
     """
     if not command.since or command.since != growth.unfinished_since(tier_map):
         return stale("the autopilot has moved on")
-    if not (second := tier_map.autopilot.second):
+
+    second_voter = tier_map.autopilot.second
+    if not second_voter:
         return done(replace(tier_map, voter_change=NO_CHANGE), "the change was canceled")
-    change = VoterChange(tier_map.version + 1, second, is_automatic=True)
-    after = replace(tier_map, voter_change=change, autopilot=AutopilotState(second=second))
-    return done(after, f"{second} will lose its vote, because no third voter has followed")
+
+    removal = VoterChange(since=tier_map.version + 1, node=second_voter, is_automatic=True)
+    after = replace(tier_map, voter_change=removal, autopilot=AutopilotState(second=second_voter))
+    return done(after, f"{second_voter} will lose its vote, because no third voter has followed")
 
 
-def _begin_or_cancel(tier_map: TierMap, member: Member, command: ChangeVoters) -> Verdict:
-    """Begin or cancel a change of the voters. `voter_ready` completes the change."""
+def _begin_or_cancel_change(tier_map: TierMap, member: Member, command: ChangeVoters) -> Verdict:
+    """Begin or cancel a change of the voters. `voter_ready` later completes the change."""
     if tier_map.is_on_etcd:
         return refused("the map is on etcd, so there are no voters")
-    if bool(member.raft) == bool(command.raft):
-        if tier_map.voter_change.node == member.id:
+
+    pending = tier_map.voter_change
+    has_vote = bool(member.raft)
+    should_vote = bool(command.raft)
+
+    # Asking for the member's current role cancels a pending change of that role.
+    if has_vote == should_vote:
+        if pending.node == member.id:
             return done(replace(tier_map, voter_change=NO_CHANGE), "the change was canceled")
-        return noop(f"{member.id} is {'already a voter' if member.raft else 'not a voter'}")
-    if command.raft and member.state is not NodeState.UP:
+        role = "already a voter" if has_vote else "not a voter"
+        return noop(f"{member.id} is {role}")
+
+    if should_vote and member.state is not NodeState.UP:
         return refused(f"{member.id} is {member.state}: start it first")
-    if (tier_map.voter_change.node, tier_map.voter_change.raft) == (member.id, command.raft):
+    if pending.node == member.id and pending.raft == command.raft:
         return noop("that change is already pending")
-    change = VoterChange(tier_map.version + 1, member.id, command.raft)
-    waiting = replace(tier_map, voter_change=change)
-    if why := _refusal_of_change(waiting):
-        return refused(why)
-    return done(waiting, f"{member.id} will {'get a' if command.raft else 'lose its'} vote")
+
+    change = VoterChange(since=tier_map.version + 1, node=member.id, raft=command.raft)
+    after = replace(tier_map, voter_change=change)
+    refusal = _refusal_of_pending_change(after)
+    if refusal is not None:
+        return refused(refusal)
+
+    effect = "get a vote" if should_vote else "lose its vote"
+    return done(after, f"{member.id} will {effect}")
 
 
-def _refusal_of_change(waiting: TierMap) -> str:
-    """Say why the change of Raft voters pending in the map ``waiting`` is refused, or return "".
-
-    It is refused if it would leave no voters or more than MAX_VOTERS, give two shards of one node a
-    vote each, or leave no majority of voters that are UP.
-    """
-    voters = waiting.next_voters
-    down = [m.id for m in voters if m.state is not NodeState.UP]
-    if len(voters) > MAX_VOTERS:
+def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
+    """Explain why the map's pending change of Raft voters is not allowed; None if it is."""
+    next_voters = tier_map.next_voters
+    if len(next_voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
-    node_of = waiting.started_as()
-    learner = waiting.voter_change.learner
-    if twins := [m.id for m in voters if m.id != learner and node_of[m.id] == node_of.get(learner)]:
-        return f"{twins[0]} is already a voter, and the shards of a node share one vote"
-    if not voters:
-        return f"{waiting.voter_change.node} is the only voter: add another one first"
-    if 2 * len(down) >= len(voters):
+
+    node_by_member = tier_map.started_as()
+    new_voter = tier_map.voter_change.learner
+    for voter in next_voters:
+        is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
+        if voter.id != new_voter and is_on_same_node:
+            return f"{voter.id} is already a voter, and the shards of a node share one vote"
+
+    if not next_voters:
+        return f"{tier_map.voter_change.node} is the only voter: add another one first"
+
+    down = [voter.id for voter in next_voters if voter.state is not NodeState.UP]
+    if 2 * len(down) >= len(next_voters):
         return (
-            f"of the {len(voters)} resulting voters, {', '.join(down)} would be out, "
+            f"of the {len(next_voters)} resulting voters, {', '.join(down)} would be out, "
             "which leaves no majority: start them first, or remove them as voters"
         )
-    return ""
+    return None
 
 
 def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
@@ -157,75 +185,97 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
+
     change = tier_map.voter_change
-    voters = tier_map.next_voters
-    if not change.since or change.since != command.since or member not in voters:
+    next_voters = tier_map.next_voters
+    is_pending = bool(change.since) and change.since == command.since
+    if not is_pending or member not in next_voters:
         return stale("that change of the voters is no longer pending")
-    others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
-    ready_members = [*others, member] if command.is_ready else others
-    ready = tuple(sorted(m.incarnation for m in ready_members))
-    if ready == change.ready:
+
+    ready_voters = [m for m in next_voters if m is not member and tier_map.is_ready_to_vote(m)]
+    if command.is_ready:
+        ready_voters.append(member)
+    ready_incarnations = tuple(sorted(voter.incarnation for voter in ready_voters))
+    if ready_incarnations == change.ready:
         return noop(f"{member.id} has said so already")
-    waiting = replace(tier_map, voter_change=replace(change, ready=ready))
-    changing = tier_map.member(change.node)
-    if changing is None or not _are_enough_ready(waiting):
-        return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
-    return _complete_change(tier_map, changing)
+
+    after = replace(tier_map, voter_change=replace(change, ready=ready_incarnations))
+    changing_member = tier_map.member(change.node)
+    if changing_member is not None and _are_enough_ready(after):
+        return _complete_change(tier_map, changing_member)
+
+    verb = "can" if command.is_ready else "cannot"
+    return done(after, f"{member.id} {verb} vote")
 
 
-def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
-    """Carry out the pending change of the Raft voters, now that enough future voters are ready.
+def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
+    """Give the member its Raft vote or remove it, now that enough future voters are ready.
 
-    An automatic promotion adds a second voter only if another member has already proved that it can
-    be the third. If none has, ``changing`` is recorded as that future third voter, and gets no vote
-    yet.
+    The autopilot, which promotes members automatically, avoids ending up with two voters. It adds a
+    second voter only once another member has proved that it can be the third (the standby).
     """
     change = tier_map.voter_change
     autopilot = tier_map.autopilot
-    if change.is_automatic and change.learner and len(tier_map.voters) == 1:
+
+    is_second_voter = bool(change.learner) and len(tier_map.voters) == 1
+    if change.is_automatic and is_second_voter:
         if growth.standby(tier_map) is None:
-            autopilot = AutopilotState(standby=changing.incarnation)
+            # This member becomes the standby, and gets no vote yet.
+            autopilot = AutopilotState(standby=member.incarnation)
             after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
-            return done(after, f"{changing.id} stands by to be the third voter")
-        autopilot = replace(autopilot, second=changing.id)
+            return done(after, f"{member.id} stands by to be the third voter")
+        autopilot = replace(autopilot, second=member.id)
     elif change.is_automatic:
         autopilot = AUTOPILOT_IDLE
-    changed = with_member(tier_map, replace(changing, raft=change.raft))
-    changed = _with_new_voters(replace(changed, autopilot=autopilot), tier_map.version + 1)
-    return done(changed, voters_text(changed))
+
+    after = with_member(tier_map, replace(member, raft=change.raft))
+    after = replace(after, autopilot=autopilot)
+    after = _with_new_voters(after, since=tier_map.version + 1)
+    return done(after, describe_voters(after))
 
 
-def _are_enough_ready(waiting: TierMap) -> bool:
-    """Return whether enough members have reported ready for a change of the Raft voters.
+def _are_enough_ready(tier_map: TierMap) -> bool:
+    """Return whether enough members have reported ready for the pending change of Raft voters.
 
     That takes a majority of the resulting voters, including the new voter if there is one.
-    ``waiting`` is the tier map in which the change is pending.
     """
-    # If a vote counted as soon as it was asked for:
+    # If a change took effect as soon as it was requested:
     #   1. The only voter, A, commits a vote for B, whose Raft port A cannot reach.
-    #   2. That ends A's log. The next one needs both A and B for a majority.
+    #   2. That ends A's log. The next log needs both A and B for a majority.
     #   3. Nothing is ever decided again, not even to take B's vote back.
-    voters = waiting.next_voters
-    learner = waiting.voter_change.learner
-    ready = [m.id for m in voters if waiting.is_ready_to_vote(m)]
-    return 2 * len(ready) > len(voters) and (not learner or learner in ready)
+    next_voters = tier_map.next_voters
+    ready = [voter.id for voter in next_voters if tier_map.is_ready_to_vote(voter)]
+
+    new_voter = tier_map.voter_change.learner
+    if new_voter and new_voter not in ready:
+        return False
+    return 2 * len(ready) > len(next_voters)
 
 
 def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
     """Make one node the only voter, by a forced reconfiguration after the quorum was lost."""
-    member = tier_map.member(command.node)
-    if member is None or member.state is NodeState.LEFT:
+    new_voter = tier_map.member(command.node)
+    if new_voter is None or new_voter.state is NodeState.LEFT:
         return unknown(command.node)
     if tier_map.is_on_etcd:
         return refused("the map is on etcd, so there are no voters")
     if not command.raft:
-        return refused(f"{member.id} needs a Raft address")
+        return refused(f"{new_voter.id} needs a Raft address")
     if tier_map.version != command.known:
         return stale(f"its map has version {tier_map.version}, not {command.known}")
-    members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
-    alone = replace(tier_map, members=tuple(members), autopilot=AUTOPILOT_OFF)
-    why = brief(f"abandoned when {command.by} recovered the voters")
-    return _force_reconfiguration(alone, tier_map.version, command.id, command.survivors, why)
+
+    # A member without a Raft address has no vote.
+    non_voters = tuple(replace(member, raft="") for member in tier_map.members)
+    after = replace(tier_map, members=non_voters, autopilot=AUTOPILOT_OFF)
+    after = with_member(after, replace(new_voter, raft=command.raft))
+
+    return _force_reconfiguration(
+        after,
+        highest_version=tier_map.version,
+        command_id=command.id,
+        survivors=command.survivors,
+        reason=brief(f"abandoned when {command.by} recovered the voters"),
+    )
 
 
 def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdict:
@@ -235,38 +285,52 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
     """
     if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
-    if command.known > MAX_SPLIT_BRAIN_VERSION:
+
+    rival_version = command.known
+    if rival_version > MAX_SPLIT_BRAIN_VERSION:
         return refused(f"no forced reconfiguration goes past version {MAX_SPLIT_BRAIN_VERSION}")
-    why = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
+
+    reason = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
     return _force_reconfiguration(
-        tier_map, max(tier_map.version, command.known), command.id, (), why
+        tier_map,
+        highest_version=max(tier_map.version, rival_version),
+        command_id=command.id,
+        survivors=(),
+        reason=reason,
     )
 
 
 def _force_reconfiguration(
-    tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
+    tier_map: TierMap,
+    *,
+    highest_version: int,
+    command_id: str,
+    survivors: tuple[str, ...],
+    reason: str,
 ) -> Verdict:
-    """Start a new Raft log whose map version is far above ``past``, to supersede all older maps.
+    """Start a new Raft log, with a map version far above the highest one known so far.
 
-    Nodes and clients prefer the map with the higher version. All members but the ``survivors`` go
-    DOWN, and lose their entries.
+    Nodes and clients prefer the map with the higher version, so this supersedes all older maps. All
+    members except the ``survivors`` go DOWN with this ``reason``, and lose their entries.
     """
-    version = past + FORCED_RECONFIGURATION_GAP
-    members = tuple(m if m.id in survivors else _abandoned(m, why) for m in tier_map.members)
-    after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
-    return done(_with_new_voters(after, version), voters_text(after))
+    members = []
+    for member in tier_map.members:
+        if member.id in survivors:
+            members.append(member)
+        else:
+            members.append(_abandon_member(member, reason))
+
+    version = highest_version + FORCED_RECONFIGURATION_GAP
+    after = replace(tier_map, members=tuple(members), recovered_in=version, recovery=command_id)
+    return done(_with_new_voters(after, since=version), describe_voters(after))
 
 
-def _abandoned(member: Member, why: str) -> Member:
-    """Mark a member DOWN if it is UP, and its saved disk invalid, in a forced reconfiguration.
-
-    A forced reconfiguration replaces lost Raft voters without a quorum. Members that do not take
-    part may hold outdated entries.
-    """
+def _abandon_member(member: Member, reason: str) -> Member:
+    """Invalidate a member's saved disk and mark the member DOWN, as its entries may be outdated."""
     member = replace(member, disk_of="")
     if member.state is not NodeState.UP:
         return member
-    return taken_out(member, NodeState.DOWN, ReasonCode.ABANDONED, why)
+    return take_out_of_service(member, NodeState.DOWN, ReasonCode.ABANDONED, reason)
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
@@ -274,5 +338,5 @@ def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
     return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 
-def voters_text(tier_map: TierMap) -> str:
+def describe_voters(tier_map: TierMap) -> str:
     return f"the voters are {', '.join(m.id for m in tier_map.voters)}"

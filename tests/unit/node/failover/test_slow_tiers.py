@@ -93,6 +93,7 @@ def test_a_slow_tier_stays_while_another_is_up_but_cannot_stand_in(lack: str) ->
     cold = replace(last.tier(Tier.COLD), suspect=lack == "failing")
     last = replace(last, backfilling=lack != "failing", tiers=(*last.tiers[:2], cold))
     refusal = refusal_of_slow(replace(tier_map, members=(*others, last)), TierRef("n1", Tier.COLD))
+    assert refusal is not None
     assert refusal.startswith(f"n4/cold is {lack}")
 
 

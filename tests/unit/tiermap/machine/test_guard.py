@@ -36,9 +36,9 @@ ALLOWED = [(1, 1), (2, 1), (3, 1), (5, 1), (6, 2), (8, 2), (9, 3), (12, 4), (100
 @pytest.mark.parametrize(("members", "allowed"), ALLOWED)
 def test_a_third_of_a_class_may_be_out_and_at_least_one(members: int, allowed: int) -> None:
     guard = Guard()
-    assert guard.refusal(nodes(members, allowed - 1), nodes(members, allowed)) == ""
+    assert guard.refusal(nodes(members, allowed - 1), nodes(members, allowed)) is None
     if members > allowed:
-        assert guard.refusal(nodes(members, allowed), nodes(members, allowed + 1)) != ""
+        assert guard.refusal(nodes(members, allowed), nodes(members, allowed + 1)) is not None
 
 
 def test_the_refusal_says_what_is_out_and_what_is_allowed() -> None:
@@ -54,7 +54,7 @@ def test_the_refusal_says_what_is_out_and_what_is_allowed() -> None:
 def test_each_class_of_tiers_has_its_own_limit() -> None:
     before = TierMap(members=(node("n1", "cold"), node("n2"), node("n3")))
     after = TierMap(members=(node("n1", "cold"), node("n2", "hot"), node("n3", "warm")))
-    assert Guard().refusal(before, after) == ""
+    assert Guard().refusal(before, after) is None
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_a_tier_that_takes_no_new_work_counts_as_out(record: TierRecord) -> None
     broken = replace(node("n1"), tiers=(*node("n1").tiers[:2], record))
     before = TierMap(members=(broken, node("n2"), node("n3")))
     after = TierMap(members=(broken, node("n2", "cold"), node("n3")))
-    assert Guard().refusal(before, after) != ""
+    assert Guard().refusal(before, after) is not None
 
 
 def test_tiers_of_a_down_node_count_as_out_and_of_a_removed_one_not_at_all() -> None:
@@ -85,7 +85,7 @@ def test_a_tier_that_is_out_already_may_change_past_the_limit() -> None:
     dead = tuple(node(f"n{i}", state=NodeState.DOWN) for i in (1, 2))
     worse = (node("n1", "cold", NodeState.DOWN), dead[1])
     before, after = TierMap(members=(*dead, node("n3"))), TierMap(members=(*worse, node("n3")))
-    assert Guard().refusal(before, after) == ""
+    assert Guard().refusal(before, after) is None
 
 
 def test_a_heavy_node_may_be_the_only_one_out_but_not_one_of_several() -> None:
@@ -93,7 +93,7 @@ def test_a_heavy_node_may_be_the_only_one_out_but_not_one_of_several() -> None:
     heavy_out = node("n1", "cold", weight=6.0)
     whole = TierMap(members=(heavy, *light))
     without = TierMap(members=(heavy_out, *light))
-    assert Guard().refusal(whole, without) == ""
+    assert Guard().refusal(whole, without) is None
     two_out = TierMap(members=(heavy_out, node("n2", "cold"), *light[1:]))
     assert Guard().refusal(without, two_out) == (
         "58% of the weight of all cold tiers would be out; max_unavailable allows 33%"
@@ -102,14 +102,14 @@ def test_a_heavy_node_may_be_the_only_one_out_but_not_one_of_several() -> None:
 
 def test_in_a_cluster_of_one_a_tier_may_fail_or_be_drained() -> None:
     before, after = TierMap(members=(node("n1"),)), TierMap(members=(node("n1", "cold"),))
-    assert Guard().refusal(before, after) == ""
-    assert Guard().refusal(before, after, is_planned=True) == ""
+    assert Guard().refusal(before, after) is None
+    assert Guard().refusal(before, after, is_planned=True) is None
 
 
 def test_planned_work_must_leave_one_usable_tier_and_a_failure_need_not() -> None:
     before = TierMap(members=(node("n1", "warm cold"),))
     after = TierMap(members=(node("n1", "hot warm cold"),))
-    assert Guard().refusal(before, after) == ""
+    assert Guard().refusal(before, after) is None
     assert Guard().refusal(before, after, is_planned=True) == (
         "no usable tier would be left in the whole cluster"
     )
@@ -126,4 +126,4 @@ def test_the_guard_of_a_map_has_its_limit() -> None:
 
 
 def test_a_share_of_one_allows_everything() -> None:
-    assert Guard(max_unavailable=1.0).refusal(nodes(3, 0), nodes(3, 3)) == ""
+    assert Guard(max_unavailable=1.0).refusal(nodes(3, 0), nodes(3, 3)) is None
