@@ -292,8 +292,13 @@ def _diagnose_earlier_losses(
 
     A node reports its own losses, but forgets them when it restarts.
     """
-    recent = {e.ref: e for e in events if e.to_state == LOST and now < e.time + LOSS_SHOWN_S}
-    for node, event in recent.items():
+    latest_loss_by_node = {
+        event.ref: event
+        for event in events
+        if event.to_state == LOST and now < event.time + LOSS_SHOWN_S
+    }
+
+    for node, event in latest_loss_by_node.items():
         status = view.statuses.get(node)
         if status is None or not status.count("costly_values_lost"):
             check = RULES[FindingKind.LOST].topic.format(node)

@@ -27,6 +27,7 @@ def state_of(member: Member, record: TierRecord) -> TierState:
 
 
 def reason_of(member: Member, record: TierRecord) -> str:
+    """Return why a tier is in its effective state, which may be that its node is not UP."""
     if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.why
     return f"{member.id} is {member.state}" + (f": {member.reason}" if member.reason else "")

@@ -61,38 +61,47 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         placement = client.explain(key)
-        item = None if as_json else _describe(cast("BaseClient[Any]", client), key)
+        item = None if as_json else _look_up_value(cast("BaseClient[Any]", client), key)
         slot = slot_of(api_of(client).space.encode_key(key))
         slot_statuses = _fetch_slot_statuses(client, slot, placement)
+
     if as_json:
-        print_json(_document(key, placement) | _slot_document(slot, slot_statuses))
+        print_json(_placement_document(key, placement) | _slot_document(slot, slot_statuses))
         return
-    click.echo(_found(key, item, placement))
+    click.echo(_summarize_location(key, item, placement))
     if item is not None:
         parts = ", in parts on the disks of the cluster" if item.is_large else ""
         click.echo(f"size: {short_size(item.size_bytes)}{parts}")
     click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
+    _print_tables(placement, slot, slot_statuses)
+
+
+def _print_tables(placement: Any, slot: int, slot_statuses: dict[str, SlotStatus | None]) -> None:
+    """Print which tiers store a key, the state of its slot on each node, and what was skipped."""
     click.echo()
-    print_table(("tier", "stored in"), _rows(placement))
+    print_table(("tier", "stored in"), _tier_rows(placement))
     if slot_statuses:
         click.echo()
         state_rows = [(node, _describe_states(status)) for node, status in slot_statuses.items()]
         print_table(("node", f"state of slot {slot}"), state_rows)
+
     if placement.hosts or placement.zones:
         click.echo()
-        print_table(("held by", "host", "zone"), _domains(placement))
+        print_table(("held by", "host", "zone"), _host_and_zone_rows(placement))
+
     if placement.skipped:
         click.echo()
         print_table(("skipped", "reason"), sorted(placement.skipped.items()))
 
 
-def _describe(client: BaseClient[Any], key: str) -> Description | None:
+def _look_up_value(client: BaseClient[Any], key: str) -> Description | None:
     """Look up the location and size of a value without decoding it; None if it is absent.
 
     `gets` could fail on a pickle or a class that only the application can decode.
     """
-    found: Description | None = runner_of(client)(api_of(client).describe(key))
-    return found
+    run = runner_of(client)
+    description: Description | None = run(api_of(client).describe(key))
+    return description
 
 
 def _fetch_slot_statuses(
@@ -128,7 +137,8 @@ def _slot_document(slot: int, statuses: dict[str, SlotStatus | None]) -> dict[st
     return {"slot": slot, "slot_states": states}
 
 
-def _found(key: str, item: Description | None, placement: Any) -> str:
+def _summarize_location(key: str, item: Description | None, placement: Any) -> str:
+    """Say in one line where a key is stored, or where it would be if it existed."""
     copies = ", ".join(placement.copies) or "none"
     if item is None:
         owner = placement.owner or "no node"
@@ -136,7 +146,8 @@ def _found(key: str, item: Description | None, placement: Any) -> str:
     return f"{key} is in {item.node}/{item.tier}; replicas: {copies}"
 
 
-def _document(key: str, placement: Any) -> dict[str, Any]:
+def _placement_document(key: str, placement: Any) -> dict[str, Any]:
+    """Return the fields of the JSON output that describe the key's placement."""
     return {
         "key": key,
         "owner": placement.owner or None,
@@ -146,10 +157,12 @@ def _document(key: str, placement: Any) -> dict[str, Any]:
     }
 
 
-def _rows(placement: Any) -> list[tuple[str, str]]:
+def _tier_rows(placement: Any) -> list[tuple[str, str]]:
     return [(str(tier), placement.tiers.get(str(tier)) or "none") for tier in TIERS]
 
 
-def _domains(placement: Any) -> list[tuple[str, str, str]]:
+def _host_and_zone_rows(placement: Any) -> list[tuple[str, str, str]]:
     nodes = (placement.owner, *placement.copies)
-    return [(n, placement.hosts.get(n, "-"), placement.zones.get(n, "-")) for n in nodes]
+    return [
+        (node, placement.hosts.get(node, "-"), placement.zones.get(node, "-")) for node in nodes
+    ]

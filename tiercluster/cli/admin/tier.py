@@ -238,13 +238,14 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         tier_map = admin.hello()
         proposals.find_target(tier_map, target)
         history = admin.events(0)
-        found = [_explain_tier(tier_map, tier_ref, history) for tier_ref in target.refs]
+        explanations = [_explain_tier(tier_map, tier_ref, history) for tier_ref in target.refs]
+
     if as_json:
-        documents = [_why_document(explanation) for explanation in found]
+        documents = [_explanation_document(explanation) for explanation in explanations]
         print_json(documents if len(documents) > 1 else documents[0])
         return
-    for explanation in found:
-        _print_why(explanation)
+    for explanation in explanations:
+        _print_explanation(explanation)
 
 
 def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
@@ -265,31 +266,39 @@ def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict
     }
 
 
-def _why_document(found: dict[str, Any]) -> dict[str, Any]:
-    return {**found, "history": [event_to_json(event) for event in found["history"]]}
+def _explanation_document(explanation: dict[str, Any]) -> dict[str, Any]:
+    return {**explanation, "history": [event_to_json(event) for event in explanation["history"]]}
 
 
-def _summary(found: dict[str, Any]) -> list[str]:
+def _summarize_state(explanation: dict[str, Any]) -> list[str]:
     """Format a tier's state and the reason for it as a few lines."""
-    suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
-    state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
-    lines = [state]
-    if found["reason"] == READ_ONLY:  # ``since_version`` does not count that as a change
+    headline = (
+        f"{explanation['ref']}   {explanation['state']}   generation {explanation['generation']}"
+    )
+    if explanation["suspect"]:
+        headline += "   SUSPECT: its failover was refused by the guard"
+    lines = [headline]
+
+    reason = explanation["reason"]
+    if reason == READ_ONLY:  # Becoming read-only does not update ``since_version``.
         lines.append(READ_ONLY)
-    elif found["reason"]:
-        lines.append(f"since version {found['since_version']}: {found['reason']}")
-    if version := found["unplaced_in"]:
-        lines.append(f"since version {version}: other nodes store its values instead")
+    elif reason:
+        lines.append(f"since version {explanation['since_version']}: {reason}")
+
+    unplaced_version = explanation["unplaced_in"]
+    if unplaced_version:
+        lines.append(f"since version {unplaced_version}: other nodes store its values instead")
     return lines
 
 
-def _print_why(found: dict[str, Any]) -> None:
-    click.echo("\n".join(_summary(found)))
-    if not found["history"]:
+def _print_explanation(explanation: dict[str, Any]) -> None:
+    """Print a tier's state, followed by the events that led to it."""
+    click.echo("\n".join(_summarize_state(explanation)))
+    if not explanation["history"]:
         click.echo("no decisions recorded")
         return
     click.echo()
-    print_events(found["history"])
+    print_events(explanation["history"])
 
 
 # --- `tier drain --dry-run` -----------------------------------------------------------------------
