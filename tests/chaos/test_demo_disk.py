@@ -52,7 +52,7 @@ def run(where: Path, make: str) -> str:
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("make", ["_as_root", "_as_anybody"])
+@pytest.mark.parametrize("make", ["_mount_ext4", "_mount_tmpfs"])
 def test_a_broken_disk_fails_every_probe_and_a_new_one_heals(tmp_path: Path, make: str) -> None:
     said = run(tmp_path, make)
     assert "probe True" in said, said
