@@ -13,7 +13,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
 
-from .config import exposed, open_to_etcd
+from .config import exposed_addresses, unencrypted_etcd_endpoints
 from .foreign_disks import foreign_disks
 from .machine import read_layout
 
@@ -55,13 +55,16 @@ class Port(NamedTuple):
 
 def problems(settings: NodeSettings) -> Iterator[Problem]:
     """Yield the reasons why a node with these settings cannot start, apart from busy ports."""
-    yield from _unprotected(settings)
+    yield from _find_insecure_connections(settings)
+
     try:
         layout = read_layout(settings)
     except Stop as error:
         yield Problem("shards", error.code, error.message)
         return
-    for check, failure in start_errors(layout.nodes[0] if layout else settings):
+
+    first_shard = layout.nodes[0] if layout else settings
+    for check, failure in start_errors(first_shard):
         yield Problem(check, code_of(failure), str(failure))
     for text in foreign_disks(settings, layout):
         yield Problem("cold_dir", Code.FAILED, text)
@@ -71,37 +74,45 @@ def code_of(error: StartError) -> Code:
     return Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
 
 
-def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
-    if open_to_all := " and ".join(exposed(settings)):
+def _find_insecure_connections(settings: NodeSettings) -> Iterator[Problem]:
+    """Yield a problem if the node's ports lack authentication, or its etcd link lacks TLS."""
+    open_to_all = " and ".join(exposed_addresses(settings))
+    if open_to_all:
         text = f"{open_to_all} would be open to the network, and there are no credentials"
         advice = "create them with `tiercluster keygen --out DIR` and add `--credentials DIR`"
         yield Problem("credentials", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
+
     with suppress(ValueError):  # `start_errors` reports unusable secrets
-        if endpoints := ", ".join(open_to_etcd(settings)):
+        endpoints = ", ".join(unencrypted_etcd_endpoints(settings))
+        if endpoints:
             text = f"the connection to etcd at {endpoints} is not encrypted"
             advice = "add `--map-secrets DIR`, with the file ca.crt"
             yield Problem("etcd secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
 
-def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
+def shard_settings(settings: NodeSettings) -> list[NodeSettings]:
     """Return the settings of each shard; none if the node runs as a single plain process."""
     with suppress(Stop):  # `problems` reports it
-        if (layout := read_layout(settings)) and layout.is_supervised:
+        layout = read_layout(settings)
+        if layout is not None and layout.is_supervised:
             return list(layout.nodes.values())
     return []
 
 
 def ports(settings: NodeSettings) -> list[Port]:
     """Return the ports that must be free: first those of the shards, then the machine's own."""
-    found: dict[str, Port] = {}
-    for node in (*nodes_of(settings), settings):
-        wanted = {
+    port_by_address: dict[str, Port] = {}
+    for node in (*shard_settings(settings), settings):
+        shard_id = node.id if node.shard_of else ""
+        address_by_setting = {
             "listen": node.listen,
             "http": node.http,
             "direct": node.direct,
             "raft": node.raft if node.has_vote else "",
         }
-        for name, where in wanted.items():
-            if where and not where.endswith(":0"):  # any free port
-                found.setdefault(where, Port(name, where, node.id if node.shard_of else ""))
-    return list(found.values())
+        for name, address in address_by_setting.items():
+            accepts_any_port = address.endswith(":0")
+            if address and not accepts_any_port:
+                port_by_address.setdefault(address, Port(name, address, shard_id))
+
+    return list(port_by_address.values())
