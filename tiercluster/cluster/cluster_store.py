@@ -30,6 +30,7 @@ from .large.download import Download
 from .large.transfer import Transfer, TransferContext, UploadQueue
 from .large.upload import Upload, store
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
+from .net.link import Link
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
 from .protocol.routing import Router
 from .seeds import proxy_of
@@ -272,7 +273,10 @@ class ClusterStore(Store):
 
     def _is_cluster_distant(self) -> bool:
         """Return whether no member is known to be near, and none has ever answered quickly."""
-        links = [link for session in self._sessions() for link in session.members]
+        links: list[Link] = []
+        for session in self._sessions():
+            links.extend(session.members.links.values())
+
         round_trips_s = [link.round_trip.least_s for link in links if link.round_trip.least_s]
         shortest_s = min(round_trips_s, default=0)
         return shortest_s > FAR_S and not any(link.path.is_near for link in links)
