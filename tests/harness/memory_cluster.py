@@ -365,7 +365,7 @@ class MemoryNode:
 
     @property
     def is_at_rest(self) -> bool:
-        is_due = self._core is None or self._core.due <= self._cluster.now
+        is_due = self._core is None or self._core.next_turn_at <= self._cluster.now
         return not is_due and self._applied == len(self._cluster.log)
 
     # --- the core's effects ---------------------------------------------------------------------

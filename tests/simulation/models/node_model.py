@@ -305,7 +305,7 @@ class SimNode:
         if self.boot != boot or not self.is_up:
             return
         self._loop.after(TICK_S, self._tick, boot)
-        if self.is_running and self.core is not None and self.clock() >= self.core.due:
+        if self.is_running and self.core is not None and self.clock() >= self.core.next_turn_at:
             self.shard.turn(ticks=True)
 
     def _control_tick(self, boot: int) -> None:

@@ -131,7 +131,7 @@ def _no_hold_down(original: Any) -> Any:
 
 
 def _any_map(original: Any) -> Any:
-    return lambda self, slots, version: original(self, slots, self._view.version)
+    return lambda self, slots, map_version: original(self, slots, self._view.version)
 
 
 def _takes_the_dead(original: Any) -> Any:

@@ -44,12 +44,12 @@ class CoreWorld:
 
     def tick(self) -> None:
         """End a turn in which the timers are due."""
-        self.core.due = self.now
+        self.core.next_turn_at = self.now
         self.step(TurnEnded(False))
 
     def flush(self) -> None:
         """End a turn before any timer is due."""
-        self.core.due = max(self.core.due, self.now + 1e-6)
+        self.core.next_turn_at = max(self.core.next_turn_at, self.now + 1e-6)
         self.step(TurnEnded(False))
 
     def use(self, tier_map: TierMap) -> None:

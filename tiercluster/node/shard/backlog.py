@@ -1,4 +1,4 @@
-"""Defers requests to a later turn: bulk requests, and reads whose client does not read.
+"""Postpones very large (bulk) requests, and reads by clients that are not reading their answers.
 
 Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out.
 And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
@@ -8,8 +8,9 @@ owner are checked afterwards.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Kind, Request
 from tiercluster.node.memory_budget import AMPLE, MemoryBudget
@@ -24,17 +25,30 @@ REQUEST_BYTES = 500  # memory overhead of a request
 _READS = frozenset({Kind.GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
 
 
+class QueuedRequestId(NamedTuple):
+    """Identifies a request by its connection, its client's id and its own id."""
+
+    identity: bytes
+    client: bytes
+    rid: int
+
+
+_RequestQueue = OrderedDict[QueuedRequestId, Request]  # the oldest first
+
+
 class Backlog:
     """The queues of deferred requests.
 
+    A connection is *clogged* while its client has left too many answers unread.
+
     Args:
         serve: Handles a request, given its connection's id and the time from ``clock``.
-        is_clogged: Tells whether a connection has too many unread answers.
+        is_clogged: Tells whether a connection is clogged.
         shed: Refuses a read for which there is no room.
 
     Attributes:
-        waiting: The bulk requests, the oldest first.
-        held: The reads of clogged connections.
+        bulk_requests: The large requests that wait for the loop to have time.
+        held_reads: By connection, the reads that wait for it to be no longer clogged.
     """
 
     def __init__(
@@ -45,85 +59,117 @@ class Backlog:
         shed: Callable[[bytes, Request], None],
         memory: MemoryBudget = AMPLE,
     ) -> None:
-        self._memory = memory
         self._serve = serve
         self._clock = clock
         self._is_clogged = is_clogged
         self._shed = shed
-        self._size_bytes = self._held_bytes = 0
-        self.waiting: OrderedDict[tuple[bytes, bytes, int], Request] = OrderedDict()
-        self.held: dict[bytes, OrderedDict[tuple[bytes, int], Request]] = {}  # by connection
+        self._memory = memory
 
-    def takes(self, identity: bytes, request: Request) -> bool:
+        self.bulk_requests: _RequestQueue = OrderedDict()
+        self._bulk_bytes = 0
+        self.held_reads: dict[bytes, _RequestQueue] = {}
+        self._held_bytes = 0
+
+    def queue_if_bulk(self, identity: bytes, request: Request) -> bool:
         """Queue a bulk request if there is room, and return whether the request is queued.
 
         A duplicate of a queued request is dropped, as one answer serves both.
         """
         if not _is_bulk(request):
             return False
-        name = (identity, request.client, request.rid)
-        size = _size_of(request)
-        if name not in self.waiting and self._size_bytes + size <= self._memory.backlog_bytes:
-            self.waiting[name] = request
-            self._size_bytes += size
-        return name in self.waiting
 
-    def holds(self, identity: bytes, request: Request) -> bool:
-        """Defer a read whose client has too many unread responses, or refuse it if too many wait.
+        request_id = QueuedRequestId(identity, request.client, request.rid)
+        if request_id in self.bulk_requests:
+            return True
 
-        Return False if the request is no such read, and so is left to the caller.
-        """
-        if request.kind not in _READS or not (identity in self.held or self._is_clogged(identity)):
+        size_bytes = _memory_of(request)
+        if self._bulk_bytes + size_bytes > self._memory.backlog_bytes:
             return False
-        name = (request.client, request.rid)
-        size = _size_of(request)
-        if self._held_bytes + size > self._memory.delayed_read_bytes:
+
+        self.bulk_requests[request_id] = request
+        self._bulk_bytes += size_bytes
+        return True
+
+    def hold_if_clogged(self, identity: bytes, request: Request) -> bool:
+        """Defer a read whose client has too many unread answers, or refuse it if too many wait.
+
+        Return False if the request is not such a read, and so is left to the caller.
+        """
+        if request.kind not in _READS:
+            return False
+        # A read must not overtake the held reads of its connection, even if that is free by now.
+        if identity not in self.held_reads and not self._is_clogged(identity):
+            return False
+
+        size_bytes = _memory_of(request)
+        if self._held_bytes + size_bytes > self._memory.delayed_read_bytes:
             self._shed(identity, request)
-        elif self.held.setdefault(identity, OrderedDict()).setdefault(name, request) is request:
-            self._held_bytes += size
+            return True
+
+        # A duplicate of a held read is dropped, as one answer serves both.
+        reads = self.held_reads.setdefault(identity, OrderedDict())
+        request_id = QueuedRequestId(identity, request.client, request.rid)
+        if request_id not in reads:
+            reads[request_id] = request
+            self._held_bytes += size_bytes
         return True
 
     def serve_some(self) -> None:
-        """Serve deferred bulk requests and deferred reads alternately, for about TURN_S."""
-        until = self._clock() + TURN_S
-        free = [identity for identity in self.held if not self._is_clogged(identity)]
-        while (self.waiting or free) and self._clock() < until:
-            if self.waiting:
-                self._serve_oldest()
-            if free and self._serve_held(identity := free.pop(0)):
-                free.append(identity)
+        """Serve bulk requests and held reads alternately, for about TURN_S."""
+        deadline = self._clock() + TURN_S
+        ready_connections = deque(
+            identity for identity in self.held_reads if not self._is_clogged(identity)
+        )
 
-    def _serve_oldest(self) -> None:
-        name, request = self.waiting.popitem(last=False)
-        self._size_bytes -= _size_of(request)
-        if not self.holds(name[0], request):
-            self._serve(name[0], request, self._clock())
+        while (self.bulk_requests or ready_connections) and self._clock() < deadline:
+            if self.bulk_requests:
+                self._serve_oldest_bulk_request()
 
-    def _serve_held(self, identity: bytes) -> bool:
-        """Serve a connection's oldest deferred read, unless it has too many unread responses.
+            # The connections take turns, one read at a time.
+            if ready_connections:
+                identity = ready_connections.popleft()
+                may_continue = self._serve_oldest_held_read(identity)
+                if may_continue:
+                    ready_connections.append(identity)
 
-        The connection then goes to the back of the queue. Return whether a read was served and more
-        are waiting.
+    def _serve_oldest_bulk_request(self) -> None:
+        """Serve the oldest bulk request, or hold it if it is a read whose connection is clogged."""
+        request_id, request = self.bulk_requests.popitem(last=False)
+        self._bulk_bytes -= _memory_of(request)
+
+        if not self.hold_if_clogged(request_id.identity, request):
+            self._serve(request_id.identity, request, self._clock())
+
+    def _serve_oldest_held_read(self, identity: bytes) -> bool:
+        """Serve a connection's oldest held read, unless its client has too many unread answers.
+
+        Return whether a read was served and more are waiting.
         """
         if self._is_clogged(identity):
             return False
-        reads = self.held.pop(identity)
+
+        # Removing the connection and adding it again moves it to the back of the queue.
+        reads = self.held_reads.pop(identity)
         _, request = reads.popitem(last=False)
-        self._held_bytes -= _size_of(request)
+        self._held_bytes -= _memory_of(request)
         if reads:
-            self.held[identity] = reads
+            self.held_reads[identity] = reads
+
         self._serve(identity, request, self._clock())
         return bool(reads)
 
 
 def _is_bulk(request: Request) -> bool:
-    return request.kind in DATA and (
-        request.kind in WHOLE_NODE
-        or len(keys_of(request)) > BULK_KEYS
-        or len(request.body) > BULK_BYTES
-    )
+    """Return whether a data request is so large that serving it could hold up the loop."""
+    if request.kind not in DATA:
+        return False
+    if request.kind in WHOLE_NODE:
+        return True
+    return len(keys_of(request)) > BULK_KEYS or len(request.body) > BULK_BYTES
 
 
-def _size_of(request: Request) -> int:
+def _memory_of(request: Request) -> int:
+    """Estimate how many bytes of memory a decoded request takes."""
     keys = keys_of(request)
-    return REQUEST_BYTES + len(request.body) + sum(map(len, keys)) + KEY_BYTES * len(keys)
+    key_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
+    return REQUEST_BYTES + len(request.body) + key_bytes

@@ -1,4 +1,7 @@
-"""All decisions of the shard thread: ``step(event, now) -> effects``.
+"""The state machine of the shard, which is the thread that serves a node's requests.
+
+It takes one event at a time, such as a request or a timer, and returns the messages to send:
+``step(event, now) -> effects``.
 
 An event goes to the component that it concerns: a data request to `Requests`, a ping to
 `Heartbeats`, a peer's request or the disk's answer to the components of `ShardEngine`. Whatever
@@ -11,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tiercluster.cluster.protocol.messages import (
     KINDS,
@@ -91,7 +94,7 @@ from .status import StatusReports
 from .subscribers import Subscribers
 
 STATS_PERIOD_S = 1.0
-TICK_S = 0.01  # while the shard has work under way
+TICK_S = 0.01  # between two ticks while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
 TIDY_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
@@ -99,58 +102,95 @@ FULL_TICK_S = 0.1
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
+# Hot path: a module's constant is faster to look up than an enum's member.
 _GET = Kind.GET
 _STORE = Kind.STORE
-_OF_BACKGROUND_WORK = Kind.INSPECT, Kind.PEEK, Kind.RETIRE  # members send these, too
+# Members send these requests as part of their background work, so they do not count as client load.
+_BACKGROUND_KINDS = Kind.INSPECT, Kind.PEEK, Kind.RETIRE
+
+
+class ServingState(NamedTuple):
+    """Whether a node serves data requests, and the reason in words for an operator."""
+
+    is_serving: bool
+    reason: str
 
 
 class ShardCore:
     """The state machine of a node's request-serving thread: it turns events into I/O to perform.
 
-    In all methods, ``now`` is in monotonic seconds.
+    A *turn* is one iteration of the thread's event loop. A *tick* runs the timers and a step of the
+    background work, at the end of some turns. In all methods, ``now`` is in monotonic seconds.
+
+    Attributes:
+        has_work: This turn has left something to do at its end, such as writes to replicate.
+        next_turn_at: The latest time at which the event loop must run another turn.
     """
 
     def __init__(self, settings: NodeSettings, process_id: str, now: float) -> None:
         self._settings = settings
-        detector = settings.detector
-        self.engine = engine = ShardEngine(settings, process_id, now)
-        self._outbox = outbox = engine.outbox
-        self.view = view = engine.view
-        self._lease = lease = ServingLease(detector)
-        self._ownership = ownership = SlotOwnership(settings.id, process_id)
-        self._sender = engine.sender
-        self._jobs = engine.jobs
-        self._background = engine.background
-        self._gate = gate = RequestGate(view, ownership, lease)
-        self.reports = StatusReports(settings, process_id, view, now)
-        self._replies = replies = Replies(view, outbox, engine.background)
-        self._subscribers = Subscribers(view, replies)
+        self.engine = ShardEngine(settings, process_id, now)
+        self.view = self.engine.view
+
+        # Hot path: these shortcuts save an attribute lookup for each request.
+        self._outbox = self.engine.outbox
+        self._sender = self.engine.sender
+        self._jobs = self.engine.jobs
+        self._background = self.engine.background
+
+        self._build_components(process_id, now)
+
+        self.has_work = False
+        self.next_turn_at = 0.0
+        self._is_dismissed = False
+        self._was_working = False  # background work was under way at the end of the last turn
+        self._may_continue_work = False  # this turn has brought what background work may wait for
+
+        self._last_event_at = now
+        self._longest_normal_gap_s = settings.detector.longest_gap_s
+        self._last_tick_at = 0.0
+        self._last_full_tick_at = 0.0
+        self._next_stats_at = 0.0
+        self._next_tidy_at = 0.0
+        self._next_waiting_notice_at = 0.0
+
+        # What the control worker was last told, so that a change can be recognized.
+        self._reported_serving: ServingState | None = None
+        self._reported_essentials: object = None
+
+    def _build_components(self, process_id: str, now: float) -> None:
+        """Build the components that deal with leases and clients, around those of the engine."""
+        settings = self._settings
+        engine = self.engine
+
+        self._lease = ServingLease(settings.detector)
+        self._ownership = SlotOwnership(settings.id, process_id)
+        self._heartbeat_schedule = HeartbeatSchedule(settings.detector, now)
         self._heartbeats = Heartbeats(
-            settings, view, outbox, lease, ownership, engine.sender, engine.replica_state, now
+            settings=settings,
+            view=self.view,
+            outbox=self._outbox,
+            lease=self._lease,
+            ownership=self._ownership,
+            sender=engine.sender,
+            replica_state=engine.replica_state,
+            now=now,
         )
-        self._requests = Requests(engine, gate, replies, self.reports)
+
+        self.reports = StatusReports(settings, process_id, self.view, now)
+        self._gate = RequestGate(self.view, self._ownership, self._lease)
+        self._replies = Replies(self.view, self._outbox, engine.background)
+        self._requests = Requests(engine, self._gate, self._replies, self.reports)
+        self._subscribers = Subscribers(self.view, self._replies)
+        self._pending_admin = PendingAdmin()
+
         self.map_steps = MapSteps(
             engine=engine,
-            ownership=ownership,
+            ownership=self._ownership,
             heartbeats=self._heartbeats,
             subscribers=self._subscribers,
             update_gate=self._update_gate,
         )
-        self._pending_admin = PendingAdmin()
-        self._last_moment = now
-        self._stall_s = detector.longest_gap_s
-        self._beats = HeartbeatSchedule(detector, now)
-        self._next_stats = self._next_tidy = self._next_notice = self._ticked_at = 0.0
-        self._reported_serving: tuple[bool, str] | None = None
-        self._reported_turn: object = None
-        self._full_tick_at = 0.0
-        self._is_dismissed = False
-        self.has_work = False  # this turn has left something to do at its end
-        # Whether this loop iteration has received something that background work may be waiting
-        # for.
-        self._is_continued = False
-        self._is_working = False  # whether the shard was at work at the end of the last turn
-        self.due = 0.0  # the latest time for the next turn
 
     @property
     def is_stopped(self) -> bool:
@@ -161,116 +201,165 @@ class ShardCore:
         """
         return self.engine.shutdown.is_over and (self._is_dismissed or not self.view.map.is_stopped)
 
-    def step(self, event: events.Event, now: float) -> list[Effect]:
+    def step(self, event: Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
-        gap_s = now - self._last_moment
-        self._last_moment = now
-        if gap_s > self._stall_s:
-            self._was_suspended(gap_s, now)
+        idle_s = now - self._last_event_at
+        self._last_event_at = now
+        if idle_s > self._longest_normal_gap_s:
+            self._extend_timeouts_after_pause(idle_s, now)
+
+        # Hot path: the frequent events are told by their exact type, which is faster than `match`.
         if type(event) is events.Requested:
-            self._request(event.identity, event.request, now, event.has_room)
+            self._handle_request(event.identity, event.request, now, event.has_room)
         elif type(event) is events.TurnEnded:
-            if now >= self.due or self.has_work:
-                self._end_turn(now, event)
+            if now >= self.next_turn_at or self.has_work:
+                self._end_turn(event, now)
         elif type(event) is events.TurnBegan:
             self.engine.wall.adjust(event.wall, now - event.age_s, now)
         elif type(event) is events.PeerReplied:
             self.has_work = True
-            self._peer_replied(event.node, event.reply, now)
+            self._handle_peer_reply(event.node, event.reply, now)
         else:
-            self.has_work = self._is_continued = True
-            self._handle(event, now)
-        return self._drain(now)
+            self.has_work = True
+            self._may_continue_work = True
+            self._handle_other_event(event, now)
 
-    def _drain(self, now: float) -> list[Effect]:
-        """Empty the outbox and return its effects, with disk reads batched."""
-        engine = self.engine
+        return self._take_effects(now)
+
+    def _take_effects(self, now: float) -> list[Effect]:
+        """Empty the outbox, and return the I/O that the shell must perform.
+
+        The outbox also has items that are meant for the shard itself, such as the answer to a
+        request that had to wait. Those are handled here, and may append further items.
+        """
+        # The disk reads that this step has queued are sent together.
+        cold_queue = self.engine.cold_queue
+        if cold_queue.waiting:
+            cold_queue.flush(now)
+
         outbox = self._outbox
-        if engine.cold_queue.waiting:
-            engine.cold_queue.flush(now)
         effects = []
-        for effect in outbox:  # which grows meanwhile
-            if isinstance(effect, Effect):
-                effects.append(effect)
+        for item in outbox:
+            if isinstance(item, Effect):
+                effects.append(item)
             else:
-                self._requests.complete(effect, now)
+                self._requests.complete(item, now)
         outbox.clear()
         return effects
 
     # --- time -------------------------------------------------------------------------------------
 
-    def _was_suspended(self, gap_s: float, now: float) -> None:
+    def _extend_timeouts_after_pause(self, pause_s: float, now: float) -> None:
         """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
         self._sender.stalled(now)
-        self._jobs.held_up(gap_s - self._stall_s)
+        self._jobs.held_up(pause_s - self._longest_normal_gap_s)
 
-    def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
-        """End an iteration of the event loop: run due timers, flush writes, and schedule the next.
-
-        Answers from the disk or from peers let background work continue at once.
-        """
+    def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
+        """End an iteration of the event loop: run due timers, flush writes, and plan the next."""
         self.has_work = False
-        is_due = now >= self.due or (self._is_working and turn.is_answered and self._is_continued)
-        self._is_continued = False
-        if is_due and not turn.is_long:
+
+        # An answer from the disk or a peer lets background work continue without waiting.
+        can_continue_now = self._was_working and turn.is_answered and self._may_continue_work
+        self._may_continue_work = False
+        is_tick_due = now >= self.next_turn_at or can_continue_now
+        if is_tick_due and not turn.is_long:
             self._tick(now)
-        if self._heartbeats.has_news:  # the grantors wait to hear that a new ring is applied
+
+        # Send what this turn has gathered. Peers may wait to hear that a new ring is applied.
+        if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
         ledger_writer = self.engine.ledger_writer
-        if self.engine.store.ledger_index.is_used and (now >= self.due or ledger_writer.is_urgent):
+        has_ledger = self.engine.store.ledger_index.is_used
+        if has_ledger and (now >= self.next_turn_at or ledger_writer.is_urgent):
             ledger_writer.tick(now)
-        works_from = self.engine.works_from
-        self._is_working = now >= works_from
-        is_busy = self._is_working or self._sender.is_busy or self._replies.deferred
-        self.due = self._ticked_at + TICK_S if is_busy else min(self._beats.due, works_from)
-        if (is_due and turn.is_long) or (self._is_working and self._jobs.is_ready(now)):
-            self.due = now
+
+        # A busy shard ticks frequently. An idle one sleeps until its next heartbeat or job.
+        work_due_at = self.engine.work_due_at
+        self._was_working = now >= work_due_at
+        if self._was_working or self._sender.is_busy or self._replies.deferred:
+            self.next_turn_at = self._last_tick_at + TICK_S
+        else:
+            self.next_turn_at = min(self._heartbeat_schedule.due, work_due_at)
+
+        is_tick_postponed = is_tick_due and turn.is_long
+        if is_tick_postponed or (self._was_working and self._jobs.is_ready(now)):
+            self.next_turn_at = now
 
     def _tick(self, now: float) -> None:
-        """Run everything that is due: pings, expiries, reports, the shard's background work."""
-        self._ticked_at = now
-        if now >= self._beats.due:
-            self._beats.beat(now)
-            self._heartbeats.ping_due(now, self._beats.due, self._is_fully_synced(now))
-            self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
-            self._report_turn(now)
-            if now >= self._ownership.agreed_at:
-                self.engine.replica_state.dedup_window.owners_agreed(now)
-            self._report_serving(now)
-            # In a stop of the whole cluster the leases end too, but the map says why.
-            is_planned = self.view.map.is_stopped and self.engine.shutdown.is_begun
-            self._subscribers.push_quorum(self._lease.has_lost_quorum(now) and not is_planned, now)
-        if now >= self._next_stats:
-            self._next_stats = now + STATS_PERIOD_S
-            self._count_caps()
-            stats = self.reports.counted(self.engine.stats(now))
-            self._outbox.append(ToControl(replace(stats, usage=self.engine.usage(now))))
-        if self._replies.deferred and now >= self._next_notice:
-            self._next_notice = now + RECEIVING_S
+        """Run everything that is due: pings, reports, expiries, and the background work."""
+        self._last_tick_at = now
+
+        if now >= self._heartbeat_schedule.due:
+            self._send_heartbeat(now)
+
+        if now >= self._next_stats_at:
+            self._next_stats_at = now + STATS_PERIOD_S
+            self._report_stats(now)
+
+        # Clients whose requests wait for a good reason are told so, or they would time out.
+        if self._replies.deferred and now >= self._next_waiting_notice_at:
+            self._next_waiting_notice_at = now + RECEIVING_S
             if now < self._lease.held_until and self.engine.is_worth_waiting_for(now):
-                self._replies.tell_waiting(now)
-        is_untidy = now >= self._next_tidy
-        if is_untidy:
-            self._next_tidy = now + TIDY_S
+                self._replies.notify_waiting_senders(now)
+
+        is_tidy_due = now >= self._next_tidy_at
+        if is_tidy_due:
+            self._next_tidy_at = now + TIDY_S
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
-        is_recent = now < self._full_tick_at + FULL_TICK_S and not is_untidy
-        if not is_untidy and self.engine.works_from == inf:
-            self._sender.tick(now)
-        elif is_recent and self._background.has_clients(now) and self._jobs.allows_brief_tick:
-            self._jobs.tick_briefly(now)
-        else:
-            self._full_tick_at = now
-            self._jobs.tick(now)
 
-    def _count_caps(self) -> None:
-        """Copy into the reported counters how often a limit has been reached."""
+        self._run_jobs(now, must_run_all=is_tidy_due)
+
+    def _send_heartbeat(self, now: float) -> None:
+        """Ping the peers that are due, and pass on what may have changed since the last beat."""
+        schedule = self._heartbeat_schedule
+        schedule.beat(now)
+        self._heartbeats.ping_due(now, schedule.due, self._is_fully_synced(now))
+        self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
+        self._report_turn(now)
+
+        if now >= self._ownership.agreed_at:
+            self.engine.replica_state.dedup_window.owners_agreed(now)
+        self._report_serving(now)
+
+        # In a stop of the whole cluster the leases end too, but that is no loss of quorum.
+        is_planned_stop = self.view.map.is_stopped and self.engine.shutdown.is_begun
+        has_lost_quorum = self._lease.has_lost_quorum(now) and not is_planned_stop
+        self._subscribers.push_quorum(has_lost_quorum, now)
+
+    def _report_stats(self, now: float) -> None:
+        """Send the shard's counters and its usage by namespace to the control worker."""
+        # These two only rise, so the union of the counters takes their current values.
         self.reports.counters |= Counter(
             writes_forgotten=self._requests.retries.forgotten,
             subscribers_refused=self._subscribers.refused,
         )
+
+        stats = self.reports.add_counters_to(self.engine.stats(now))
+        stats = replace(stats, usage=self.engine.usage(now))
+        self._outbox.append(ToControl(stats))
+
+    def _run_jobs(self, now: float, *, must_run_all: bool) -> None:
+        """Advance the background jobs, but only as many as necessary, since clients wait meanwhile.
+
+        Even idle jobs are run now and then (``must_run_all``), so that they can check their timers.
+        """
+        if not must_run_all:
+            has_background_work = self.engine.work_due_at != inf
+            if not has_background_work:
+                self._sender.tick(now)
+                return
+
+            is_full_tick_recent = now < self._last_full_tick_at + FULL_TICK_S
+            should_spare_clients = is_full_tick_recent and self._background.has_clients(now)
+            if should_spare_clients and self._jobs.allows_brief_tick:
+                self._jobs.tick_briefly(now)
+                return
+
+        self._last_full_tick_at = now
+        self._jobs.tick(now)
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -283,47 +372,67 @@ class ShardCore:
         self.engine.cold_queue.pause_reads(is_paused=is_paused)
         self.has_work = True
 
-    def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
+    def _handle_request(
+        self, identity: bytes, request: Request, now: float, has_room: bool
+    ) -> None:
+        """Serve a request, and note whether it leaves work for the end of the loop's iteration.
+
+        See `events.Requested` for ``identity`` and ``has_room``.
+        """
         kind = request.kind
         deadline = request.deadline_ms / 1000
-        is_data = kind in DATA
-        keys = keys_of(request) if is_data else ()
+        is_data_request = kind in DATA
+        keys = keys_of(request) if is_data_request else ()
+        # Hot path: keyword arguments would be slower. None is the client, which only writes set.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
-        if is_data:
-            if request.client != NO_CLIENT:  # the members' background work goes on while all idle
-                self._beats.note_request(now)
-            if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
+
+        if is_data_request:
+            # Only real clients keep the heartbeats frequent, not the members' background work.
+            if request.client != NO_CLIENT:
+                self._heartbeat_schedule.note_request(now)
+            # Background work gives way to clients, so its budget must know how busy they keep us.
+            if now >= self._background.waits_until and kind not in _BACKGROUND_KINDS:
                 self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
                 origin.counted_at = now
             self._requests.serve(origin, request, now, has_room)
         else:
-            self._serve_other(origin, request, now)
-        # A GET, or a SET without replicas, usually leads to nothing but its answer. Then nothing is
-        # left to do at the end of the turn.
+            self._serve_non_data_request(origin, request, now)
+
+        # A GET, or a SET without replicas, usually leads to nothing but its answer. The work at the
+        # end of the iteration can then be skipped.
         is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
-        is_answered = len(self._outbox) == 1 and type(self._outbox[0]) is ToClient
-        may_have_claimed = origin.claims and self._sender.is_busy
-        if not (is_simple and is_answered) or may_have_claimed or self.engine.tiering.was_full:
+        outbox = self._outbox
+        has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
+        may_have_claims_to_send = origin.claims and self._sender.is_busy
+        if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
 
-    def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
+    def _serve_non_data_request(self, origin: Origin, request: Request, now: float) -> None:
+        """Pass a request that needs no lease, such as a peer's or an operator's, to its handler."""
         match KINDS[request.kind].handler:
             case Handler.ENGINE:
-                if answer := self.engine.handle(request, origin, now):
+                answer = self.engine.handle(request, origin, now)
+                if answer is not None:
                     self._replies.send(origin, *answer, now)
-                elif _is_patient(request.fields):
+                elif _sender_waits_for_slow_disk(request.fields):
                     self._replies.defer(origin, now)
             case Handler.HEARTBEATS:
-                self._answer_peer(origin, request, now)
+                self._answer_heartbeat(origin, request, now)
             case Handler.SUBSCRIBERS:
                 self._subscribers.subscribe(origin, request, now)
             case Handler.CONTROL:
                 self._pass_to_control(origin, request, now)
-            case _ if isinstance(request.fields, StatusQuery):
-                status = self._answer_status_query(request.fields, now)
-                self._replies.send(origin, Status.OK, status, b"", now)
             case _:
-                self._replies.send(origin, *self.reports.answer(request), b"", now)
+                self._answer_query(origin, request, now)
+
+    def _answer_query(self, origin: Origin, request: Request, now: float) -> None:
+        """Answer a handshake, or a query for this node's status or the cluster's events."""
+        if isinstance(request.fields, StatusQuery):
+            status = Status.OK
+            result = self._answer_status_query(request.fields, now)
+        else:
+            status, result = self.reports.answer(request)
+        self._replies.send(origin, status, result, b"", now)
 
     def _answer_status_query(self, query: StatusQuery, now: float) -> Result:
         """Return the status of one slot, a brief status of this node, or its full status."""
@@ -333,116 +442,138 @@ class ShardCore:
             return self.reports.brief()
         return self.status(now)
 
-    def _answer_peer(self, origin: Origin, request: Request, now: float) -> None:
+    def _answer_heartbeat(self, origin: Origin, request: Request, now: float) -> None:
+        """Answer a peer's ping, or its question about which cluster this node belongs to."""
         match request.fields:
             case Ping() as ping:
-                self._replies.send(
-                    origin, Status.OK, self._heartbeats.answer_ping(ping, now), b"", now
-                )
+                pong = self._heartbeats.answer_ping(ping, now)
+                self._replies.send(origin, Status.OK, pong, b"", now)
                 if ping.asks:
                     self._heartbeats.ping_back(ping.node, now, self._is_fully_synced(now))
-                self._beats.join(now)
-                self.due = min(self.due, self._beats.due)
-            case ClusterInfo() as theirs:
-                self._heartbeats.info_received(theirs)
+
+                # The ping may bring our next heartbeat forward, and the loop must wake up for it.
+                self._heartbeat_schedule.join(now)
+                self.next_turn_at = min(self.next_turn_at, self._heartbeat_schedule.due)
+
+            case ClusterInfo() as peer_info:
+                self._heartbeats.info_received(peer_info)
                 self._replies.send(origin, Status.OK, self._heartbeats.info(now), b"", now)
 
     def _pass_to_control(self, origin: Origin, request: Request, now: float) -> None:
-        request_id = self._pending_admin.begin(origin, now)
-        if request_id:
-            self._outbox.append(ToControl(AdminRequested(request_id, request)))
+        """Forward an admin request to the control worker, or refuse it if too many are waiting."""
+        request_id = self._pending_admin.add(origin, now)
+        if request_id is None:
+            self._replies.refuse(origin, Status.SHED, "too many admin requests are waiting", now)
         else:
-            text = "too many admin requests are waiting"
-            self._replies.refuse(origin, Status.SHED, text, now)
+            self._outbox.append(ToControl(AdminRequested(request_id, request)))
 
     # --- all other events -------------------------------------------------------------------------
 
-    def _handle(self, event: events.Event, now: float) -> None:
+    def _handle_other_event(self, event: Event, now: float) -> None:
+        """Handle an event from the disk process, the network layer or the control worker."""
         match event:
-            case ColdStarted():
-                self.engine.startup.process_started(self._settings.cold_open_s, now)
-            case ColdSpace(size_bytes):
-                self.engine.store.note_space(size_bytes)
-            case ColdOpening(size_bytes):
-                self.engine.startup.marker_found(size_bytes, now)
-            case ColdOpened() | ColdFailed() if event.request_id == OPEN_REQUEST_ID:
-                self.engine.startup.store_opened(event, now)
-                self.engine.startup.adopt_or_wipe(self._ownership, now)
-            case ColdDied() if self.engine.startup.is_opening:
-                self.engine.startup.process_died(event, now)
             case _ if isinstance(event, ColdAnswer):
-                self.engine.cold_answer(event, now)
-            case events.ChannelArrived(number, descriptor):
-                self.engine.parts.connected(number, descriptor, now)
+                self._handle_disk_message(event, now)
+            case events.ChannelArrived(ticket_number, descriptor):
+                self.engine.parts.connected(ticket_number, descriptor, now)
             case events.NotSent(effect):
-                self._not_sent(effect, now)
+                self._handle_unsent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started(boot_id, is_cold_starting, missed_changes):
-                self.engine.wall.boot_id = boot_id
-                if missed_changes:
-                    self.engine.startup.use_missed_changes(missed_changes)
-                self.engine.startup.begin()
-                if is_cold_starting:
-                    self.engine.startup.await_process(now)
+            case events.Started():
+                self._start(event, now)
             case _:
                 assert isinstance(event, ShardOrder)
                 self._handle_order(event, now)
 
-    def _peer_replied(self, node: str, reply: Reply, now: float) -> None:
+    def _start(self, started: events.Started, now: float) -> None:
+        """Begin to open the disk, as the first thing after the process has started."""
+        startup = self.engine.startup
+        self.engine.wall.boot_id = started.boot_id
+        if started.missed_changes:
+            startup.use_missed_changes(started.missed_changes)
+
+        startup.begin()
+        if started.is_cold_starting:
+            startup.await_process(now)
+
+    def _handle_disk_message(self, message: ColdAnswer, now: float) -> None:
+        """Handle a message from the cold process, which does this node's disk I/O.
+
+        Messages about opening the disk go to `Startup`. The rest answer reads and writes.
+        """
+        startup = self.engine.startup
+        match message:
+            case ColdStarted():
+                startup.process_started(self._settings.cold_open_s, now)
+            case ColdSpace(size_bytes):
+                self.engine.store.note_space(size_bytes)
+            case ColdOpening(size_bytes):
+                startup.marker_found(size_bytes, now)
+            case ColdOpened() | ColdFailed() if message.request_id == OPEN_REQUEST_ID:
+                startup.store_opened(message, now)
+                startup.adopt_or_wipe(self._ownership, now)
+            case ColdDied() if startup.is_opening:
+                startup.process_died(message, now)
+            case _:
+                self.engine.cold_answer(message, now)
+
+    def _handle_peer_reply(self, node: str, reply: Reply, now: float) -> None:
+        """Give another member's reply to the component that has sent the request."""
         match reply.fields:
             case Pong() as pong:
                 self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
-            case ClusterInfo() as theirs:
-                self._heartbeats.info_received(theirs, node)
-            case Confirmed() as confirmed:
-                # Each write is confirmed. During a repair, a tick for each would slow them all.
-                self._is_continued |= self._sender.is_pressed
-                self._sender.confirmed(node, confirmed, now)
+            case ClusterInfo() as peer_info:
+                self._heartbeats.info_received(peer_info, node)
+            case Confirmed() as confirmation:
+                # A replica confirms every write, and a tick for each would slow all writes during a
+                # repair. So background work continues at once only while a replica is behind.
+                if self._sender.is_pressed:
+                    self._may_continue_work = True
+                self._sender.confirmed(node, confirmation, now)
             case Refusal() if reply.status is Status.WAITING:
                 self.engine.peers.note_waiting(reply.rid, now)
             case _:
                 if reply.body or reply.kind is Kind.RECEIVING:
                     self._sender.contact.note_transfer(node, now)
-                self._is_continued = True
+                self._may_continue_work = True
                 self.engine.peers.finish(reply.rid, reply, now)
 
-    def _not_sent(self, effect: Effect, now: float) -> None:
+    def _handle_unsent(self, effect: Effect, now: float) -> None:
+        """Count a message that could not be sent, or tell the component that waits for a reply."""
         match effect:
-            case ToClient(_, reply) if reply.kind in KINDS:
+            case ToClient(reply=reply) if reply.kind in KINDS:  # only requests are in KINDS
                 self.reports.count("answers_dropped")
             case ToClient():
                 self.reports.count("pushes_dropped")
             case ToControl():
                 self.reports.count("reports_dropped")
-            case ToPeer(node, Kind.PEER_PING):
+            case ToPeer(node=node, kind=Kind.PEER_PING):
                 self._heartbeats.ping_not_sent(node)
-            case ToPeer(node, _, Replicate(seq=seq)):
-                self._sender.not_sent(node, seq, now)
+            case ToPeer(node=node, fields=Replicate(seq=sequence_number)):
+                self._sender.not_sent(node, sequence_number, now)
             case ToPeer(request_id=request_id):
                 self.engine.peers.finish(request_id, None, now)
-            case ToCold(command):
+            case ToCold(command=command):
                 self.reports.count("cold_shed")
                 self.engine.cold_queue.not_sent(command, now)
                 if isinstance(command, ColdOpen) and command.request_id == OPEN_REQUEST_ID:
                     self.engine.startup.process_died(ColdDied("it could not be started"), now)
 
     def _handle_order(self, order: ShardOrder, now: float) -> None:
+        """Carry out an order of the control worker. An outdated map is ignored."""
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
                 self.map_steps.apply(state, now)
-            case Withhold(nodes, ready, timeout_multiplier):
-                self._heartbeats.withhold(nodes, may_grant=ready)
-                self._heartbeats.set_timeout_multiplier(timeout_multiplier)
-                self._report_turn(now)
-                self._update_gate()
+            case Withhold():
+                self._withhold_leases(order, now)
             case UseCredentials(admitted):
                 self._subscribers.keep_only(admitted)
                 self.engine.parts.keep_only(admitted, now)
             case RunProbe(tier):
                 self.engine.probes.probe(tier, now)
             case AdminAnswer(request_id, status, fields):
-                origin = self._pending_admin.end(request_id)
+                origin = self._pending_admin.pop(request_id)
                 if origin is not None:
                     self._replies.send(origin, status, fields, b"", now)
             case ConsensusReport():
@@ -458,8 +589,15 @@ class ShardCore:
             case Dismiss():
                 self._is_dismissed = True
 
+    def _withhold_leases(self, order: Withhold, now: float) -> None:
+        """Stop granting leases to the members that the order names, and report that at once."""
+        self._heartbeats.withhold(order.nodes, may_grant=order.ready)
+        self._heartbeats.set_timeout_multiplier(order.timeout_multiplier)
+        self._report_turn(now)
+        self._update_gate()
+
     def _stop(self, grace_s: float, now: float) -> None:
-        """Stop serving, and begin to save the entries."""
+        """Stop serving, begin to save the entries, and tell the peers."""
         self._heartbeats.leave()
         self.engine.seal()
         self._update_gate()
@@ -470,166 +608,210 @@ class ShardCore:
 
     def _update_gate(self) -> None:
         """Start or stop admitting data requests, according to whether this node may serve."""
-        may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
-        self._gate.open = may_serve and not (
-            self.engine.store.is_sealed or self.view.map.is_stopped
-        )
+        has_joined = self._heartbeats.may_grant and bool(self._ownership.incarnation)
+        is_stopping = self.engine.store.is_sealed or self.view.map.is_stopped
+        self._gate.open = has_joined and not is_stopping
 
     def _is_fully_synced(self, now: float) -> bool:
         """Return whether to report that this node has all entries of its slots.
 
-        A member that is still syncing becomes an owner on that report. So it also waits until it
-        has seen replicated writes for long enough to recognize their retries.
+        A member that is still backfilling becomes an owner on that report. So it also waits until
+        it has seen replicated writes for long enough to recognize their retries.
         """
-        dedup_window = self.engine.replica_state.dedup_window
-        agreed_at = self._ownership.agreed_at
-        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
-        return self.engine.is_fully_synced and (
-            not is_backfilling or now >= dedup_window.ready_at(agreed_at)
-        )
+        if not self.engine.is_fully_synced:
+            return False
 
-    def serving_state(self, now: float) -> tuple[bool, str]:
-        """Whether this node serves, and the reason in words."""
         me = self.view.me
+        if me is None or not me.is_backfilling:
+            return True
+
+        dedup_window = self.engine.replica_state.dedup_window
+        return now >= dedup_window.ready_at(self._ownership.agreed_at)
+
+    def serving_state(self, now: float) -> ServingState:
+        """Return whether this node serves data requests, and the reason in words."""
+        obstacle = self._why_not_serving(now)
+        if obstacle is not None:
+            return ServingState(is_serving=False, reason=obstacle)
+
+        # In a handoff, the node waits for the previous owners of its new slots to stop serving.
+        handoff_s = self._ownership.handoff_s(now)
+        if handoff_s is None:
+            reason = "lease held"
+        elif handoff_s < HANDOFF_STUCK_S:
+            reason = "lease held, in handoff"
+        else:
+            reason = "lease held, but its handoff is stuck"
+        return ServingState(is_serving=True, reason=reason)
+
+    def _why_not_serving(self, now: float) -> str | None:
+        """Return what keeps this node from serving, in words; None if it does serve."""
         if self.view.map.is_stopped:
             if self.engine.startup.is_late:
-                directory = self._settings.cold_directory
-                return False, f"waiting for its disk, as {directory} does not open"
-            return False, self.view.map.why_stopped
-        if self._gate.open and me is not None and not me.serves:
-            what = "syncing: receiving the keys that it will own" if me.backfilling else "drained"
-            return False, what
+                return f"waiting for its disk, as {self._settings.cold_directory} does not open"
+            return self.view.map.why_stopped
+
         if not self._gate.open:
-            return False, "stopping" if self.engine.store.is_sealed else self._awaited()
+            return "stopping" if self.engine.store.is_sealed else self._why_not_joined()
+
+        me = self.view.me
+        if me is not None and not me.serves:
+            return "syncing: receiving the keys that it will own" if me.backfilling else "drained"
+
         match self._lease.state(now):
             case LeaseState.WAITING:
-                return False, "waiting for heartbeats from its peers"
+                return "waiting for heartbeats from its peers"
             case LeaseState.MINORITY:
-                return False, "it is in a minority"
+                return "it is in a minority"
             case LeaseState.HELD:
-                handoff_s = self._ownership.handoff_s(now)
-                if handoff_s is None:
-                    return True, "lease held"
-                if handoff_s < HANDOFF_STUCK_S:
-                    return True, "lease held, in handoff"
-                return True, "lease held, but its handoff is stuck"
+                return None
 
-    def _serving_report(self, now: float) -> ServingChanged:
+    def _why_not_joined(self) -> str:
+        """Return the status text that says what a node that has not joined yet is waiting for."""
+        map_source = self._settings.joins_through or self._settings.map
+        if map_source:
+            return f"waiting for the tier map, from {map_source}"
+
+        other_voters = ", ".join(node for node, _ in self._settings.peers)
+        if other_voters:
+            return f"waiting for the other voters: {other_voters}"
+        return "reading the tier map"
+
+    # --- reports ----------------------------------------------------------------------------------
+
+    def status(self, now: float) -> Result:
+        """Return the answer to a STATUS request."""
+        stats = self.engine.stats(now)
+        distant_peers = self._heartbeats.too_far()
+        return self.reports.report(stats, self._build_serving_report(now), distant_peers, now)
+
+    def _report_serving(self, now: float) -> None:
+        """Tell the control worker if this node's serving state, or its reason, has changed."""
+        state = self.serving_state(now)
+        if state != self._reported_serving:
+            self._reported_serving = state
+            self._outbox.append(ToControl(self._build_serving_report(now)))
+
+    def _build_serving_report(self, now: float) -> ServingChanged:
+        """Describe whether this node serves, for the control worker and for status queries."""
         is_in_minority = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+        state = self.serving_state(now)
         return ServingChanged(
-            *self.serving_state(now),
+            serving=state.is_serving,
+            reason=state.reason,
             map_version=self.view.version,
             is_in_minority=is_in_minority,
             awaits_disk=self.view.map.is_stopped and self.engine.startup.is_late,
             handoff_s=self._ownership.handoff_s(now),
         )
 
-    def status(self, now: float) -> Result:
-        """Return the answer to a STATUS request."""
-        stats = self.engine.stats(now)
-        too_far = self._heartbeats.too_far()
-        return self.reports.report(stats, self._serving_report(now), too_far, now)
-
-    def _awaited(self) -> str:
-        """Return the status text that says what a node that has not joined yet is waiting for."""
-        if source := self._settings.joins_through or self._settings.map:
-            return f"waiting for the tier map, from {source}"
-        others = ", ".join(node for node, _ in self._settings.peers)
-        return f"waiting for the other voters: {others}" if others else "reading the tier map"
-
-    def _report_serving(self, now: float) -> None:
-        """Tell the control worker if this node's serving state, or its reason, has changed."""
-        serving = self.serving_state(now)
-        if self._reported_serving != serving:
-            self._reported_serving = serving
-            self._outbox.append(ToControl(self._serving_report(now)))
-
-    def _unreachable(self, now: float) -> frozenset[str]:
-        """Return the members that have been silent for longer than the failure timeout."""
-        after_s = self._settings.detector.down_after_s * self._lease.timeout_multiplier
-        return self._sender.unreachable(now, after_s)
-
     def _report_turn(self, now: float) -> None:
-        """Tell the control worker that the shard runs, and the state of its replication."""
-        withheld = self._heartbeats.reportable(now)
-        version = self.view.version
-        fully_synced = self._is_fully_synced(now)
-        unreachable = self._unreachable(now)
-        is_full = self.engine.receiver.waits_for_room
-        sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
-        has_ledger = self.engine.store.ledger_index.is_used
-        ledger_to_void = self.engine.ledger_writer.version_to_void
-        health = self.engine.tier_health
-        writes_to_disk = COLD in health.writable
-        is_read_only = health.tiers[COLD].is_read_only
-        visits = self.engine.visits.wanted
-        replication = withheld, version, fully_synced, unreachable
-        disk = has_ledger, ledger_to_void, writes_to_disk, is_read_only
-        gist = replication, visits, is_full, sole_parts > 0, disk
-        is_news = gist != self._reported_turn
-        self._reported_turn = gist
-        multiplier = self._lease.timeout_multiplier
-        turn = ShardTurn(
+        """Tell the control worker that the shard is alive, and how its replication and disk are."""
+        engine = self.engine
+        report = self._build_turn_report(now)
+
+        essentials = _essentials_of(report)
+        report = replace(report, is_news=essentials != self._reported_essentials)
+        self._reported_essentials = essentials
+
+        # Peers learn from our pings whether we hide entries that we may yet restore.
+        has_suspended = bool(engine.store.ledger_index.suspended) or engine.returns.has_passed_over
+        self._heartbeats.report(report, has_suspended=has_suspended)
+
+        # Only the control worker needs these two fields.
+        if engine.store.is_sealed:
+            report = replace(report, complete_in=engine.shutdown.holding.complete_in)
+        losses_by_cause = engine.store.missing.lost
+        if losses_by_cause:
+            report = replace(report, lost=tuple(losses_by_cause.items()))
+        self._outbox.append(ToControl(report))
+
+    def _build_turn_report(self, now: float) -> ShardTurn:
+        """Collect the facts for the shard's periodic report. `ShardTurn` describes each field."""
+        engine = self.engine
+        timeout_multiplier = self._lease.timeout_multiplier
+        unreachable_after_s = self._settings.detector.down_after_s * timeout_multiplier
+
+        return ShardTurn(
             at=now,
-            withheld=withheld,
-            version=version,
-            fully_synced=fully_synced,
-            unreachable=unreachable,
-            is_news=is_news,
-            is_full=is_full,
-            timeout_multiplier=multiplier,
-            sole_parts=sole_parts,
-            has_ledger=has_ledger,
-            ledger_to_void=ledger_to_void,
-            writes_to_disk=writes_to_disk,
-            is_read_only=is_read_only,
-            last_copies=tuple(self.engine.losses.last_copies()),
-            visits=visits,
+            withheld=self._heartbeats.reportable(now),
+            version=self.view.version,
+            fully_synced=self._is_fully_synced(now),
+            unreachable=self._sender.unreachable(now, unreachable_after_s),
+            is_full=engine.receiver.waits_for_room,
+            timeout_multiplier=timeout_multiplier,
+            sole_parts=engine.parts.sole_parts + engine.reconciler.lacking,
+            has_ledger=engine.store.ledger_index.is_used,
+            ledger_to_void=engine.ledger_writer.version_to_void,
+            writes_to_disk=COLD in engine.tier_health.writable,
+            is_read_only=engine.tier_health.tiers[COLD].is_read_only,
+            visits=engine.visits.wanted,
+            last_copies=tuple(engine.losses.last_copies()),
             progress=self._background.progress.steps,
-            keeps_last_copies=self.engine.keeps_last_copies,
+            keeps_last_copies=engine.keeps_last_copies,
         )
-        has_suspended = (
-            bool(self.engine.store.ledger_index.suspended) or self.engine.returns.has_passed_over
-        )
-        self._heartbeats.report(turn, has_suspended=has_suspended)
-        if self.engine.store.is_sealed:
-            turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
-        if lost := self.engine.store.missing.lost:
-            turn = replace(turn, lost=tuple(lost.items()))
-        self._outbox.append(ToControl(turn))
 
 
-def _is_patient(fields: Fields) -> bool:
-    """Return whether the sender of a request that needs no lease would wait for a late disk."""
-    return isinstance(fields, ReplicaGet) or (isinstance(fields, MovePart) and fields.is_patient)
+def _essentials_of(report: ShardTurn) -> object:
+    """Return the parts of a report whose change counts as news for the control worker.
+
+    The result is only ever compared with that of the previous report.
+    """
+    has_sole_parts = report.sole_parts > 0
+    return (
+        report.withheld,
+        report.version,
+        report.fully_synced,
+        report.unreachable,
+        report.visits,
+        report.is_full,
+        has_sole_parts,
+        report.has_ledger,
+        report.ledger_to_void,
+        report.writes_to_disk,
+        report.is_read_only,
+    )
+
+
+def _sender_waits_for_slow_disk(request: Fields) -> bool:
+    """Return whether the sender of a request that needs no lease would wait for a slow disk."""
+    if isinstance(request, MovePart):
+        return request.is_patient
+    return isinstance(request, ReplicaGet)
+
+
+class _AdminRequest(NamedTuple):
+    origin: Origin
+    received_at: float
 
 
 class PendingAdmin:
     """Admin requests that wait for a decision of the control worker, and their callers."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, tuple[float, Origin]] = {}  # oldest first
-        self._last = 0
+        self._requests: dict[int, _AdminRequest] = {}  # by id, the oldest first
+        self._last_id = 0
 
-    def begin(self, origin: Origin, now: float) -> int:
-        """Add a request and return its request id; 0 if too many are waiting."""
-        if len(self._waiting) >= MAX_ADMIN_REQUESTS:
-            return 0
-        self._last += 1
-        self._waiting[self._last] = now, origin
-        return self._last
+    def add(self, origin: Origin, now: float) -> int | None:
+        """Add a request and return a new id for it; None if too many are waiting."""
+        if len(self._requests) >= MAX_ADMIN_REQUESTS:
+            return None
 
-    def end(self, request_id: int) -> Origin | None:
+        self._last_id += 1
+        self._requests[self._last_id] = _AdminRequest(origin, received_at=now)
+        return self._last_id
+
+    def pop(self, request_id: int) -> Origin | None:
         """Remove a request and return its origin; None if it has expired."""
-        return self._waiting.pop(request_id, (0.0, None))[1]
+        request = self._requests.pop(request_id, None)
+        return None if request is None else request.origin
 
     def expire(self, now: float) -> None:
         """Drop old requests: a full inbox may have lost the request or its answer."""
-        while self._waiting:
-            request_id = next(iter(self._waiting))
-            if now < self._waiting[request_id][0] + ADMIN_TIMEOUT_S:
+        for request_id, request in list(self._requests.items()):
+            if now < request.received_at + ADMIN_TIMEOUT_S:
                 return
-            del self._waiting[request_id]
+            del self._requests[request_id]
 
 
 # --- the shell ------------------------------------------------------------------------------------
@@ -655,17 +837,19 @@ class Outbound(Protocol):
 
 
 def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None:
-    """Give the core an event, and carry out the effects in order.
+    """Give the core an event, and send the resulting messages in order.
 
-    A rejected effect is fed back as `NotSent`, and any resulting effects are queued last.
+    If a message cannot be queued, the core gets a `NotSent` event. Whatever that causes is sent
+    after the other messages.
     """
     effects = core.step(event, now)
     for effect in effects:
-        is_taken = True
+        # Hot path: comparing exact types is faster than `match`.
+        is_queued = True
         if type(effect) is ToClient:
-            is_taken = outbound.reply(effect.identity, effect.reply)
+            is_queued = outbound.reply(effect.identity, effect.reply)
         elif type(effect) is ToPeer:
-            is_taken = outbound.send_peer(
+            is_queued = outbound.send_peer(
                 effect.node,
                 effect.kind,
                 effect.request_id,
@@ -674,10 +858,11 @@ def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None
                 effect.body,
             )
         elif type(effect) is ToCold:
-            is_taken = outbound.tell_cold(effect.command)
+            is_queued = outbound.tell_cold(effect.command)
         elif type(effect) is ToControl:
-            is_taken = outbound.tell_control(effect.report) is not False
+            is_queued = outbound.tell_control(effect.report) is not False
         elif type(effect) is LinkPeers:
             outbound.link_peers(effect.tier_map)
-        if not is_taken:
-            effects += core.step(NotSent(effect), now)
+
+        if not is_queued:
+            effects += core.step(NotSent(effect), now)  # this extends the running loop

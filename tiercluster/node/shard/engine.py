@@ -1,4 +1,4 @@
-"""The components of a shard that keep its entries: how they are wired, and in which order they run.
+"""Connects the components that store and replicate a node's entries, and runs their jobs.
 
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
       |         '--> replica reads --> peer requests --> other members
@@ -7,7 +7,7 @@
     the ledger's writer --> cold queue
     parts of large values --> cold queue, peer requests
 
-`ShardCore` and `Requests` use the public components directly. The methods here are what concerns
+`ShardCore`, `Requests` and `MapSteps` use the public components directly. The methods here concern
 several components at once. `_list_jobs` has all background work. ``now`` is in monotonic seconds.
 """
 
@@ -97,8 +97,8 @@ from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
 from tiercluster.tiermap import Tier
 
-_NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
-_NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
+_FAULTS_NOT_ALLOWED = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
+_UNKNOWN_REQUEST = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
 
 
 class ShardEngine:
@@ -106,160 +106,195 @@ class ShardEngine:
 
     def __init__(self, settings: NodeSettings, process_id: str, now: float = 0.0) -> None:
         self._settings = settings
-        self.view = view = MapView(settings.id, process_id, now)
-        self.outbox = outbox = Outbox()
+        self.view = MapView(settings.id, process_id, now)
+        self.outbox = Outbox()
         self.wall = WallClock()
         self.background = BackgroundBudget()
         self.denials = Denials()
-        self.tier_health = health = TierHealth(settings, view, outbox)
-        self.recovery = recovery = Recovery(settings, health, outbox)
-        self._disk = disk = DiskActivity(view)
-        deadline_s = settings.cold.deadline_s
-        self.cold_queue = ColdQueue(
-            deadline_s=deadline_s, disk=disk, tier_health=health, recovery=recovery, outbox=outbox
-        )
-        self.peers = PeerRequests(settings.id, deadline_s, outbox)
-        self.store = store = EntryStore(settings, health)
-        self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
-        self.sender = ReplicationSender(settings.id, outbox, store.ledger_index, store.change_log)
-        self.second_copies = SecondCopies(view)
-        # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
-        self._build_entries(store)
-        self._build_replication(view, store)
-        self._build_persistence(view, store)
-        self._build_parts(view, store)
-        self._build_upkeep(view, store, now)
+
+        # Each step uses what the earlier ones have built. A few lambdas refer to later components.
+        self._build_store()
+        self._build_sending()
+        self._build_entry_access()
+        self._build_backfill()
+        self._build_receiving()
+        self._build_reconciliation()
+        self._build_persistence()
+        self._build_verbs()
+        self._build_large_values()
+        self._build_probes()
+        self._build_upkeep(now)
+        self._build_maintenance()
         self.jobs = Schedule(self._list_jobs())
 
-    def _build_entries(self, store: EntryStore) -> None:
-        """Build what finds entries, and moves them between the tiers."""
-        queue = self.cold_queue
-        self.writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(
+    # --- construction -----------------------------------------------------------------------------
+
+    def _build_store(self) -> None:
+        """Build the store, the queue of requests to its disk, and the tracking of its health."""
+        settings = self._settings
+        self.tier_health = TierHealth(settings, self.view, self.outbox)
+        self.recovery = Recovery(settings, self.tier_health, self.outbox)
+
+        self._disk_activity = DiskActivity(self.view)
+        self.cold_queue = ColdQueue(
+            deadline_s=settings.cold.deadline_s,
+            disk=self._disk_activity,
+            tier_health=self.tier_health,
+            recovery=self.recovery,
+            outbox=self.outbox,
+        )
+
+        self.store = EntryStore(settings, self.tier_health)
+
+    def _build_sending(self) -> None:
+        """Build the components that send requests and changes to other nodes."""
+        node = self._settings.id
+        store = self.store
+        self.peers = PeerRequests(node, self._settings.cold.deadline_s, self.outbox)
+        self.replica_state = ReplicaState(node, self.view.process_id, store.completeness)
+        self.sender = ReplicationSender(node, self.outbox, store.ledger_index, store.change_log)
+        self.second_copies = SecondCopies(self.view)
+
+    def _build_entry_access(self) -> None:
+        """Build the components that find entries, and that move them between the tiers."""
+        store = self.store
+        cold_queue = self.cold_queue
+
+        # Moving entries.
+        self.writer = BlockWriter(store, cold_queue)
+        self.tiering = Tiering(
             store=store,
             block_writer=self.writer,
-            cold_queue=queue,
+            cold_queue=cold_queue,
             recovery=self.recovery,
             sender=self.sender,
         )
-        self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
-        self.recovery.watch(self._sized, tiering.evict)
-        self._second_chance = SecondChance(store, tiering, queue, self.writer)
-        self._reads = BlockReads(store, queue)
-        silent_s = self._settings.detector.down_after_s
+        self._tiers: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
+        self.recovery.watch(self._tiers, self.tiering.evict)
+        self._second_chance = SecondChance(store, self.tiering, cold_queue, self.writer)
+
+        # Looking up keys, on the disk or at a replica.
+        self._reads = BlockReads(store, cold_queue)
         self.replica_reads = ReplicaReads(
             sender=self.sender,
             replica_state=self.replica_state,
-            tiering=tiering,
+            tiering=self.tiering,
             peers=self.peers,
             hashes=store.hashes,
-            silent_s=silent_s,
+            silent_s=self._settings.detector.down_after_s,
         )
         self._lookup = Lookup(
             store=store,
             block_reads=self._reads,
-            cold_queue=queue,
+            cold_queue=cold_queue,
             replicas=self.replica_reads,
             outbox=self.outbox,
         )
+
+        # Going through many entries, and counting reads.
         self._walk = Walk(store, self._reads, self.replica_reads)
         self._purge = Purge(store, self._walk)
-        self._versions = Versions(store, queue)
+        self._versions = Versions(store, cold_queue)
         self.sweep = ExpirySweep(store)
         self.read_counts = ReadCounts()
 
-    def _build_replication(self, view: MapView, store: EntryStore) -> None:
-        """Build what receives the changes of other nodes, and restores missing copies."""
-        state = self.replica_state
-        sender = self.sender
-        lookup = self._lookup
-        walk = self._walk
-        budget = self.background
-        self.peering = Peering(view, store, state, sender)
-        self._checks = checks = Checks(
+    def _build_backfill(self) -> None:
+        """Build the components that copy entries to the nodes that are missing them."""
+        store = self.store
+        self.peering = Peering(self.view, store, self.replica_state, self.sender)
+        self._checks = Checks(
             store=store,
             versions=self._versions,
-            sender=sender,
+            sender=self.sender,
             peers=self.peers,
             outbox=self.outbox,
         )
-        intake = Intake(view, store, self.tiering, self.second_copies)
-        self.backfill = backfill = Backfill(
+
+        self._intake = Intake(self.view, store, self.tiering, self.second_copies)
+        self.backfill = Backfill(
             store=store,
             tiering=self.tiering,
-            lookup=lookup,
-            walk=walk,
+            lookup=self._lookup,
+            walk=self._walk,
             replica_reads=self.replica_reads,
-            sender=sender,
-            checks=checks,
-            background=budget,
-            intake=intake,
+            sender=self.sender,
+            checks=self._checks,
+            background=self.background,
+            intake=self._intake,
         )
-        self.returns = Returns(view, store, state, self.peers)
+
+        # These two offer the entries that this node brings back after an absence.
+        self.returns = Returns(self.view, store, self.replica_state, self.peers)
         self.visits = Visits(
-            view=view,
+            view=self.view,
             store=store,
-            replica_state=state,
-            sender=sender,
+            replica_state=self.replica_state,
+            sender=self.sender,
             returns=self.returns,
             peers=self.peers,
         )
+
+    def _build_receiving(self) -> None:
+        """Build the components with which a replica takes an owner's changes and answers reads."""
         self.receiver = ReplicationReceiver(
-            view=view,
-            store=store,
+            view=self.view,
+            store=self.store,
             tiering=self.tiering,
-            replica_state=state,
+            replica_state=self.replica_state,
             outbox=self.outbox,
             purge=self._purge,
-            backfill=backfill,
-            contact=sender.contact,
-            uncommitted=sender.uncommitted,
-            checks=checks,
-            intake=intake,
-            background=budget,
+            backfill=self.backfill,
+            contact=self.sender.contact,
+            uncommitted=self.sender.uncommitted,
+            checks=self._checks,
+            intake=self._intake,
+            background=self.background,
             peering=self.peering,
             visits=self.visits,
         )
+
+        self._replica_answers = ReplicaAnswers(
+            lookup=self._lookup,
+            walk=self._walk,
+            completeness=self.store.completeness,
+            uncommitted=self.sender.uncommitted,
+            outbox=self.outbox,
+            background=self.background,
+            may_answer=self.receiver.may_answer,
+            gives_up=self.backfill.gives_up,
+        )
+
+    def _build_reconciliation(self) -> None:
+        """Build the components that compare this node's entries with the copies on other nodes."""
         self.reconciler = Reconciler(
-            view=view,
-            store=store,
+            view=self.view,
+            store=self.store,
             recent_reads=self.read_counts.recent,
             block_reads=self._reads,
-            replica_state=state,
-            sender=sender,
-            backfill=backfill,
-            intake=intake,
+            replica_state=self.replica_state,
+            sender=self.sender,
+            backfill=self.backfill,
+            intake=self._intake,
             second_copies=self.second_copies,
             peers=self.peers,
             outbox=self.outbox,
-            background=budget,
+            background=self.background,
             put_off=self.receiver.put_off,
         )
-        self._as_replica = ReplicaAnswers(
-            lookup=lookup,
-            walk=walk,
-            completeness=store.completeness,
-            uncommitted=sender.uncommitted,
-            outbox=self.outbox,
-            background=budget,
-            may_answer=self.receiver.may_answer,
-            gives_up=backfill.gives_up,
-        )
-        self.auditor = Auditor(view, store, state, self.peers)
+        self.auditor = Auditor(self.view, self.store, self.replica_state, self.peers)
 
-    def _build_persistence(self, view: MapView, store: EntryStore) -> None:
-        """Build what keeps persistent entries through restarts, and the verbs that depend on it."""
-        queue = self.cold_queue
-        outbox = self.outbox
-        self.ledger_headers = LedgerHeaders(store, self.peering, self.wall)
+    def _build_persistence(self) -> None:
+        """Build the components that save persistent entries, and recover them after a restart."""
+        self.ledger_headers = LedgerHeaders(self.store, self.peering, self.wall)
+        # The lambdas refer to components that do not exist yet.
         self.ledger_writer = LedgerWriter(
-            view=view,
-            store=store,
-            cold_queue=queue,
+            view=self.view,
+            store=self.store,
+            cold_queue=self.cold_queue,
             recovery=self.recovery,
             lookup=self._lookup,
             wall=self.wall,
-            outbox=outbox,
+            outbox=self.outbox,
             background=self.background,
             header=self.ledger_headers.make,
             is_starting=lambda: self.startup.is_undecided,
@@ -267,99 +302,114 @@ class ShardEngine:
             on_settled=self.receiver.report_commit,
             before_commit=lambda: self.parts.extras.give_way(),
         )
+
         self.startup: Startup = Startup(
-            view=view,
-            store=store,
-            cold_queue=queue,
+            view=self.view,
+            store=self.store,
+            cold_queue=self.cold_queue,
             wall=self.wall,
-            outbox=outbox,
+            outbox=self.outbox,
             replica_state=self.replica_state,
             sender=self.sender,
             receiver=self.receiver,
             peering=self.peering,
             ledger_writer=self.ledger_writer,
         )
-        self._restorer = Restorer(store, self._reads)
+        self._restorer = Restorer(self.store, self._reads)
+
+    def _build_verbs(self) -> None:
+        """Build the component that carries out the clients' gets, sets and other data requests."""
         self.verbs = Verbs(
-            store=store,
+            store=self.store,
             tiering=self.tiering,
             lookup=self._lookup,
             walk=self._walk,
             purge=self._purge,
             sender=self.sender,
-            outbox=outbox,
+            outbox=self.outbox,
             read_counts=self.read_counts,
             declines_fill=self.ledger_writer.declines_fill,
         )
 
-    def _build_parts(self, view: MapView, store: EntryStore) -> None:
-        """Build what keeps the parts of large values, and finds orphaned and lost values."""
+    def _build_large_values(self) -> None:
+        """Build the components that store large values in parts, and find broken or lost values."""
+        view = self.view
         self.files = PartFiles(
             view=view,
-            store=store,
+            store=self.store,
             cold_queue=self.cold_queue,
             recovery=self.recovery,
             is_starting=lambda: self.startup.is_undecided,
             on_damage=lambda ids: self.parts.room.tell_lacking(ids),
         )
         self.parts: PartService = PartService(
-            view,
-            store,
-            self.files,
-            self.peers,
-            self.outbox,
+            view=view,
+            store=self.store,
+            files=self.files,
+            peers=self.peers,
+            outbox=self.outbox,
             owner_of=self.replica_state.owner_of,
             usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
             rule=self.second_copies,
             background=self.background,
         )
+
         self._orphans = Orphans(
             view=view,
-            store=store,
+            store=self.store,
             block_reads=self._reads,
             collector=self.parts.collector,
             peers=self.peers,
         )
         self.losses = Losses(
             view=view,
-            store=store,
+            store=self.store,
             files=self.files,
             parts=self.parts,
             throttle=self.background.throttle(),
         )
 
-    def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
-        """Build what watches the tiers, limits their use, and takes them out of service."""
-        queue = self.cold_queue
-        throttle = self.background.throttle
-        self._slow_disk = SlowDisk(view, queue, self.peers, self._settings.slowness)
+    def _build_probes(self) -> None:
+        """Build the components that test whether the tiers work, and how fast the disk is."""
+        settings = self._settings
+        self._slow_disk = SlowDisk(self.view, self.cold_queue, self.peers, settings.slowness)
         self.probes = Probes(
-            store=store,
-            cold_queue=queue,
+            store=self.store,
+            cold_queue=self.cold_queue,
             recovery=self.recovery,
-            settings=self._settings,
+            settings=settings,
             outbox=self.outbox,
             ledger_writer=self.ledger_writer,
             slow_disk=self._slow_disk,
             before_probe=self.startup.before_probe,
             found_empty=self.startup.found_empty,
         )
-        self._routine = RoutineProbes(
-            store=store, cold_queue=queue, recovery=self.recovery, settings=self._settings
+
+        self._routine_probes = RoutineProbes(
+            store=self.store, cold_queue=self.cold_queue, recovery=self.recovery, settings=settings
         )
-        self._readonly = ReadOnlyProber(store, queue, self.recovery, self._settings)
-        self._light_scrub = LightScrub(store, queue, self.files, throttle())
+        self._read_only_probes = ReadOnlyProber(
+            self.store, self.cold_queue, self.recovery, settings
+        )
+
+    def _build_upkeep(self, now: float) -> None:
+        """Build the components that check the disk for damage, and count and limit its use."""
+        store = self.store
+        self._light_scrub = LightScrub(
+            store, self.cold_queue, self.files, self.background.throttle()
+        )
         self._deep_scrub = DeepScrub(
-            store,
-            queue,
-            self.files,
-            throttle(),
-            self.wall,
-            is_trusted=lambda: not self._routine.is_busy,
+            store=store,
+            queue=self.cold_queue,
+            files=self.files,
+            throttle=self.background.throttle(),
+            wall=self.wall,
+            is_trusted=lambda: not self._routine_probes.is_busy,
             now=now,
         )
+
         self._census = Census(store, self._reads)
-        self.quotas = Quotas(view, store, self._walk, self.parts)
+        self.quotas = Quotas(self.view, store, self._walk, self.parts)
         self._reclaimer = Reclaimer(
             store=store,
             parts=self.parts,
@@ -367,31 +417,37 @@ class ShardEngine:
             second_chance=self._second_chance,
             ledger_writer=self.ledger_writer,
         )
+
+    def _build_maintenance(self) -> None:
+        """Build the components that empty a tier for maintenance, and save the store at a stop."""
         self.drains = Drains(
-            view=view,
-            store=store,
+            view=self.view,
+            store=self.store,
             tiering=self.tiering,
             block_writer=self.writer,
-            cold_queue=queue,
+            cold_queue=self.cold_queue,
             sender=self.sender,
             part_replicator=self.parts.replicator,
             reconciler=self.reconciler,
             outbox=self.outbox,
             background=self.background,
         )
+
         self.shutdown = Shutdown(
-            store=store,
+            store=self.store,
             tiering=self.tiering,
             block_writer=self.writer,
-            cold_queue=queue,
+            cold_queue=self.cold_queue,
             sweep=self.sweep,
-            process_id=view.process_id,
+            process_id=self.view.process_id,
             wall=self.wall,
             startup=self.startup,
             ledger_headers=self.ledger_headers,
             ledger_writer=self.ledger_writer,
             outbox=self.outbox,
         )
+
+    # --- state ------------------------------------------------------------------------------------
 
     @property
     def is_fully_synced(self) -> bool:
@@ -402,83 +458,115 @@ class ShardEngine:
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that needs no lease: from a peer or operator, or about parts.
+        """Answer a request that needs no lease: from a peer or an operator, or about large values.
 
         Returns:
-            The answer, or None if a `LateAnswer` with ``origin`` will follow.
+            The answer, or None if it must wait. A `LateAnswer` with ``origin`` then follows.
         """
-        version = request.map_version
-        match args := request.fields:
+        fields = request.fields
+        map_version = request.map_version
+        match fields:
             case Replicate():
                 return self.receiver.replicate(request, origin, now, self.store.is_sealed)
             case ReplicaGet():
-                return self._as_replica.get(args, version, origin, now)
+                return self._replica_answers.get(fields, map_version, origin, now)
             case ReplicaKeys():
-                return self._as_replica.keys(args, version, origin, now)
+                return self._replica_answers.keys(fields, map_version, origin, now)
             case ReplicaVersions():
-                return self._checks.offer(args, version, origin, self.receiver.may_answer, now)
+                may_answer = self.receiver.may_answer
+                return self._checks.offer(fields, map_version, origin, may_answer, now)
             case StartBackfill(has_more=True):
-                return self.returns.heard(args, version)
+                return self.returns.heard(fields, map_version)
             case StartBackfill():
-                return self.receiver.start_backfill(args)
+                return self.receiver.start_backfill(fields)
             case HasFetched():
-                return self.visits.answer(args, version)
+                return self.visits.answer(fields, map_version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
-                return self.reconciler.handle(args, now)
+                return self.reconciler.handle(fields, now)
             case FindParts() | MovePart() | DropValues():
-                return self.parts.handle(args, request.body, request.sender, origin, now)
+                return self.parts.handle(fields, request.body, request.sender, origin, now)
+            case _:
+                return self._handle_upkeep_request(request, now)
+
+    def _handle_upkeep_request(self, request: Request, now: float) -> Answer:
+        """Answer a request about the disk's speed, free space, usage, or an injected fault."""
+        match request.fields:
             case SlownessQuery():
                 return Status.OK, self._slow_disk.answer_peer(now), b""
-            case Reclaim():
-                return Status.OK, self._reclaimer.poll(args.cursor, now), b""
-            case UsageQuery() | TopKeysQuery():
-                usage = self._usage_for(args, now)
-                may_read = request.sender.may_read
-                return Status.OK, encode_usage(usage.only(may_read) if may_read else usage), b""
-            case Fault():
-                return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS
+            case Reclaim(cursor=cursor):
+                return Status.OK, self._reclaimer.poll(cursor, now), b""
+            case UsageQuery() | TopKeysQuery() as query:
+                usage = self._usage_for(query, now)
+                # A client with restricted rights sees only the namespaces that it may read.
+                if request.sender.may_read:
+                    usage = usage.only(request.sender.may_read)
+                return Status.OK, encode_usage(usage), b""
+            case Fault() as fault:
+                return self._inject_fault(fault, now)
             case _:
-                return _NOT_OURS
+                return _UNKNOWN_REQUEST
 
-    def _inject(self, fault: Fault, now: float) -> Answer:
+    def _inject_fault(self, fault: Fault, now: float) -> Answer:
         """Start simulating a failure in a tier for testing, or stop if ``fault.kind`` is empty."""
-        how = fault.kind, fault.ms, fault.rate, fault.for_ms
+        if not self._settings.allow_faults:
+            return _FAULTS_NOT_ALLOWED
+
+        # The plan is built for the cold tier too, because building it validates the request.
+        plan = None
         try:
             tier = Tier(fault.tier)
-            plan = FaultPlan(*how) if fault.kind else None
+            if fault.kind:
+                plan = FaultPlan(fault.kind, fault.ms, fault.rate, fault.for_ms)
         except ValueError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
-        if tier is Tier.COLD:
-            self.outbox.cold(ColdFault(*how))
-        else:
-            (self.store.hot if tier is Tier.HOT else self.store.warm).faults.use(plan, now)
+
+        match tier:
+            case Tier.HOT:
+                self.store.hot.faults.use(plan, now)
+            case Tier.WARM:
+                self.store.warm.faults.use(plan, now)
+            case Tier.COLD:
+                self.outbox.cold(ColdFault(fault.kind, fault.ms, fault.rate, fault.for_ms))
         return ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
-        """Take an answer of the cold process, and continue the work that waited for the disk."""
+        """Take an answer of the disk process, and continue the work that has waited for it."""
         if isinstance(answer, ColdDelayed):
             self._slow_disk.record(answer.timing, now)
             return
-        may_free_room = self._second_chance.is_reading or not isinstance(answer, ColdBlocks)
+
+        # An ordinary read frees no room in any tier, so it gives no reason to move entries.
+        is_ordinary_read = isinstance(answer, ColdBlocks) and not self._second_chance.is_reading
         self.cold_queue.receive(answer, now)
-        if may_free_room or self.tiering.held_writers:
+
+        if not is_ordinary_read or self.tiering.held_writers:
             self._second_chance.tick(now)
             self.tiering.rebalance(now)
 
     def is_worth_waiting_for(self, now: float) -> bool:
-        """Return whether requests are held up by a disk that works, or by a map that spreads."""
-        if self.cold_queue.is_behind(now) or self.peers.waits_for_disk(now):
+        """Return whether requests are delayed by something that will pass, so clients should wait.
+
+        That is a disk which is slow but works, or a new map that not all members have applied yet.
+        """
+        if self.cold_queue.is_behind(now):
             return True
-        return self.sender.waits_for_disk or (self.sender.is_busy and self.view.is_spreading(now))
+        if self.peers.waits_for_disk(now) or self.sender.waits_for_disk:
+            return True
+        return self.sender.is_busy and self.view.is_spreading(now)
 
     def seal(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
-        if not self.store.is_sealed:
-            unsettled = self.peering.seal()
-            incarnation = self.replica_state.incarnation
-            unreplicated = self.sender.unreplicated()
-            self.shutdown.seal(self.view.map, incarnation, unreplicated, unsettled)
-            self.backfill.stop()
+        if self.store.is_sealed:
+            return
+
+        unsettled_changes = self.peering.seal()
+        self.shutdown.seal(
+            tier_map=self.view.map,
+            incarnation=self.replica_state.incarnation,
+            unreplicated=self.sender.unreplicated(),
+            unsettled=unsettled_changes,
+        )
+        self.backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Begin to write the entries in memory to disk, after which the store is closed cleanly.
@@ -488,7 +576,7 @@ class ShardEngine:
         self.seal()
         self.reconciler.share_reads(now)
         self._second_chance.stop()
-        self._routine.stop()
+        self._routine_probes.stop()
         self.shutdown.begin(now, grace_s)
 
     # --- background work --------------------------------------------------------------------------
@@ -496,31 +584,30 @@ class ShardEngine:
     def _list_jobs(self) -> tuple[ScheduledJob, ...]:
         """List all background work, in the order of a tick. Comments say where that matters."""
         return (
-            # First, all that can change which tiers are in service.
+            # First come the jobs that can change which tiers are in service.
             ScheduledJob(self.store.hot.faults),
             ScheduledJob(self.store.warm.faults),
             ScheduledJob(self.recovery),
-            ScheduledJob(self._readonly),
+            ScheduledJob(self._read_only_probes),
             ScheduledJob(self.cold_queue, Work.WAIT, is_brief=True),
-            ScheduledJob(
-                self._lookup, is_brief=True
-            ),  # after the queue, which may have ended its reads
-            ScheduledJob(self._routine, is_paused=self._would_probes_fail),
+            # After the queue, which may have ended the reads that a lookup waits for.
+            ScheduledJob(self._lookup, is_brief=True),
+            ScheduledJob(self._routine_probes, is_paused=self._would_probes_fail),
             ScheduledJob(self._slow_disk, is_paused=self._would_probes_fail),
-            # The store notes which slots lack entries after those changes. All below rely on that.
+            # The store then notes which slots lack entries. All later jobs rely on that.
             ScheduledJob(self.store, is_brief=True),
             ScheduledJob(self.startup),
             ScheduledJob(self.ledger_writer, Work.APART),
             ScheduledJob(self._reads),
             ScheduledJob(self._purge),
             ScheduledJob(self.peers, Work.TRANSFER, is_brief=True),
-            # Peering chooses the suspended rows that the restorer then shows.
+            # Peering chooses the hidden persistent entries that the restorer then unhides.
             ScheduledJob(self.peering),
             ScheduledJob(self._restorer),
             ScheduledJob(self.receiver, Work.REPAIR),
             ScheduledJob(self.reconciler, Work.REPAIR, is_brief=True),
             ScheduledJob(self.backfill, Work.REPAIR, is_brief=True),
-            # The other holders are told of restored rows before a guest asks who has fetched them.
+            # Other nodes are told of restored entries before we ask if they have fetched them.
             ScheduledJob(self.returns),
             ScheduledJob(self.visits),
             ScheduledJob(self._versions),
@@ -551,63 +638,87 @@ class ShardEngine:
         return self.shutdown.is_begun or self.startup.is_awaited or self.startup.is_reading(now)
 
     @property
-    def works_from(self) -> float:
-        """The time from which background work needs frequent ticks; infinity if there is none."""
+    def work_due_at(self) -> float:
+        """The time from which background work needs frequent ticks.
+
+        It is minus infinity while work is under way, and infinity if there is none.
+        """
         if self.jobs.is_busy:
             return -inf
-        return self.ledger_writer.rests_until if self.ledger_writer.is_busy else inf
+        if self.ledger_writer.is_busy:
+            return self.ledger_writer.rests_until
+        return inf
 
     # --- figures ----------------------------------------------------------------------------------
 
     def stats(self, now: float) -> ShardStats:
+        """Return the figures of all tiers and jobs, for the node's status and its metrics."""
         self.store.watch_tiers()
+
+        tier_stats = tuple(self._tier_stats(tier_index, now) for tier_index in (HOT, WARM, COLD))
+        counters = (
+            *self.counters(),
+            *self._backfill_counters(now),
+            *self._disk_activity.counters(now),
+            ("disk_stuck", int(self.cold_queue.is_stuck(now))),
+        )
+        breaker_states = tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers)
+
         return ShardStats(
-            tiers=tuple(self._tier_stats(tier_index, now) for tier_index in (HOT, WARM, COLD)),
-            counters=(
-                *self.counters(),
-                *self._repair_counters(now),
-                *self._disk.counters(now),
-                ("disk_stuck", int(self.cold_queue.is_stuck(now))),
-            ),
-            breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
+            tiers=tier_stats,
+            counters=counters,
+            breakers=breaker_states,
             slow_disk=self._slow_disk.report(now),
         )
 
     def usage(self, now: float) -> NodeUsage:
         """Return this node's usage statistics by namespace, without the hottest or largest keys."""
-        read = self.read_counts.usages(now)
-        ring_version = self.view.map.ring_version
+        reads = self.read_counts.usages(now)
+        stored = self._census.report(now)
         return replace(
-            self._census.report(now),
-            read=read,
+            stored,
+            read=reads,
             limited=self.quotas.usages(),
             denied=self.denials.usages(),
-            ring_version=ring_version,
+            ring_version=self.view.map.ring_version,
         )
 
     def _usage_for(self, query: UsageQuery | TopKeysQuery, now: float) -> NodeUsage:
-        has_keys = isinstance(query, TopKeysQuery)
+        """Return the last counted usage, and begin a new count if the query asks for one."""
+        wants_top_keys = isinstance(query, TopKeysQuery)
         if query.recount:
-            self._census.recount(Wish.KEYS if has_keys else Wish.FIGURES)
-        if not has_keys:
-            return self.usage(now)
-        return replace(self.usage(now), hot=self.read_counts.hot_keys(now), big=self._census.big)
+            self._census.recount(Wish.KEYS if wants_top_keys else Wish.FIGURES)
+
+        usage = self.usage(now)
+        if wants_top_keys:
+            usage = replace(usage, hot=self.read_counts.hot_keys(now), big=self._census.big)
+        return usage
 
     def _tier_stats(self, tier_index: TierIndex, now: float) -> TierStats:
-        store = self.store
-        hits = list(self.verbs.hits)
-        hits[COLD] += self.parts.hits
-        tier = self._sized[tier_index]
+        """Return the size, hits, misses and health of one tier."""
+        # The parts of large values are on the disk, but are counted apart from the entries.
+        hits_by_tier = list(self.verbs.hits)
+        hits_by_tier[COLD] += self.parts.hits
+
+        entry_count = self.store.count(tier_index)
+        waiting_share = None
+        if tier_index == COLD:
+            entry_count += len(self.store.parts)
+            waiting_share = self._slow_disk.waiting_share(now)
+
+        # A lookup that ends in a later tier is a miss in this one.
+        hits_in_later_tiers = sum(hits_by_tier[tier_index + 1 :])
+
+        tier = self._tiers[tier_index]
         return TierStats(
-            entries=store.count(tier_index) + (len(store.parts) if tier_index == COLD else 0),
+            entries=entry_count,
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
-            hits=hits[tier_index],
-            # A lookup that ends in a later tier is a miss in this one.
-            misses=sum(hits[tier_index + 1 :]) + self.verbs.misses,
+            hits=hits_by_tier[tier_index],
+            misses=hits_in_later_tiers + self.verbs.misses,
             note=self.recovery.note(tier_index),
             errors=self.tier_health.tiers[tier_index].recent_errors(now),
-            waiting_share=self._slow_disk.waiting_share(now) if tier_index == COLD else None,
+            waiting_share=waiting_share,
         )
 
     @property
@@ -615,42 +726,50 @@ class ShardEngine:
         """Whether this node's stop leaves costly values that no other member has room for."""
         return self.reconciler.keeps_last_copies or self.parts.replicator.keeps_last_copies
 
-    def _copy_counters(self) -> Counters:
-        """Return the counters of under-replicated values, small and large together.
+    def _last_copy_counters(self) -> Counters:
+        """Return the counters of values that have too few copies, small and large ones together.
 
         See `cluster/protocol/last_copies.py`.
         """
-        rows = self.reconciler
-        parts = self.parts.replicator
-        last = rows.last_copies, parts.last_copies
-        is_read = self.tier_health.tiers[COLD].is_readable and not self.view.map.is_stopped
+        part_replicator = self.parts.replicator
+
+        values_at_risk = 0
+        if self.tier_health.tiers[COLD].is_readable and not self.view.map.is_stopped:
+            values_at_risk = self.reconciler.at_risk + part_replicator.at_risk.values
+
+        small_last_copies = self.reconciler.last_copies
+        large_last_copies = part_replicator.last_copies
         return (
-            ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
-            ("last_copies", sum(amount.values for amount in last)),
-            ("last_copy_bytes", sum(amount.size_bytes for amount in last)),
+            ("values_at_risk", values_at_risk),
+            ("last_copies", small_last_copies.values + large_last_copies.values),
+            ("last_copy_bytes", small_last_copies.size_bytes + large_last_copies.size_bytes),
         )
 
-    def _repair_counters(self, now: float) -> Counters:
-        """Return the byte counts and copy rate from which the progress of a resync is estimated.
+    def _backfill_counters(self, now: float) -> Counters:
+        """Return the byte counts and copy rate from which the progress of a backfill is estimated.
 
         The sizes of the slots are measured only while some are incomplete or being copied.
         """
         store = self.store
-        incomplete = store.completeness.incomplete
-        slots = store.kept if incomplete or self.backfill.is_busy else []
-        complete = [slot for slot in slots if slot not in incomplete]
+        incomplete_slots = store.completeness.incomplete
+        complete_slots = []
+        if incomplete_slots or self.backfill.is_busy:
+            complete_slots = [slot for slot in store.kept if slot not in incomplete_slots]
+
         return (
-            ("complete_slot_bytes", bytes_in_slots(store, complete)),
-            ("incomplete_slot_bytes", bytes_in_slots(store, sorted(incomplete))),
+            ("complete_slot_bytes", bytes_in_slots(store, complete_slots)),
+            ("incomplete_slot_bytes", bytes_in_slots(store, sorted(incomplete_slots))),
             ("part_bytes_to_copy", self.parts.replicator.bytes_to_copy),
             ("copied_bytes_per_second", round(self.background.copied.at(now))),
         )
 
     def counters(self) -> Counters:
+        """Return the named counters of the jobs, the data requests and the replication."""
+        is_scrub_hurrying = self._light_scrub.is_busy or self._deep_scrub.is_busy
         return (
             *self.jobs.counters(),
             *self.verbs.counters(),
             *self._checks.counters(),
-            *self._copy_counters(),
-            ("scrub_hurries", int(self._light_scrub.is_busy or self._deep_scrub.is_busy)),
+            *self._last_copy_counters(),
+            ("scrub_hurries", int(is_scrub_hurrying)),
         )

@@ -1,4 +1,4 @@
-"""The inputs of `ShardCore.step`. Its outputs are in `effects`.
+"""The events that the shard's state machine (`ShardCore.step`) handles. It returns `effects`.
 
 Events stay within the shard thread. They are not frozen, which would triple the time to make one.
 """
@@ -41,7 +41,7 @@ class TurnBegan:
 
 @dataclass(slots=True)
 class TurnEnded:
-    """A turn of the loop ends.
+    """An iteration of the shard's loop ends.
 
     Attributes:
         is_answered: Answers have arrived in this turn, not only requests.
@@ -92,10 +92,9 @@ class PeerReplied:
 class ChannelArrived:
     """A connection has been opened to transfer a part of a large value.
 
-    The socket's ``descriptor`` is valid only during this step.
-
-    ``number`` is the ticket number that the connection has presented, which identifies the
-    transfer.
+    Attributes:
+        number: The ticket number that the connection has presented, which identifies the transfer.
+        descriptor: The connection's socket. It is valid only while this event is handled.
     """
 
     number: bytes

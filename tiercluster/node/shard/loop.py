@@ -1,4 +1,6 @@
-"""A turn of the shard's thread: what is handled in which order, and for how long.
+"""The event loop of the thread that serves a node's requests. One iteration is called a *turn*.
+
+A turn handles its inputs in this order, each for a limited time:
 
     1. the control worker's orders, and the answers of the cold process
     2. the replies of peers            up to REPLY_TURN from each, for TURN_S together
@@ -45,17 +47,19 @@ from tiercluster.node.common.cold_messages import ColdAnswer
 from tiercluster.node.common.messages import ShardOrder
 from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
-from .backlog import TURN_S, Backlog
+from .backlog import TURN_S, Backlog, QueuedRequestId
 from .core import ShardCore
 from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
 from .reservations import POLL_S, Reservations
 
-REQUEST_TURN = 64
-REPLY_TURN = 100
-CHORES_S = 0.1
+REQUEST_TURN = 64  # the most requests that one turn reads from the client port
+REPLY_TURN = 100  # the most replies that one turn reads from each peer
+CHORES_S = 0.1  # between two rounds of the network layer's housekeeping
 UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
 _NO_TEXT = Refusal("")
-_UNREAD = Refusal("too many reads are waiting for clients that are not reading their responses")
+_TOO_MANY_UNREAD = Refusal(
+    "too many reads are waiting for clients that are not reading their responses"
+)
 
 # Reads one message from a socket, and gives it to the loop. False: no other is waiting there.
 Receive = Callable[[], bool]
@@ -82,6 +86,7 @@ class ShardLoop:
 
     Args:
         step: Gives ``core`` an event, and carries out the effects.
+        unread: Tracks the answers that were sent, but that their clients have not read yet.
         clock: The monotonic clock. Each event gets its own reading, as a turn may be long.
     """
 
@@ -96,28 +101,39 @@ class ShardLoop:
         access: AccessCheck | None = None,
         memory: MemoryBudget = AMPLE,
     ) -> None:
-        self._access = access or AccessCheck()
         self._core = core
         self._view = core.view
         self._step = step
         self._shell = shell
-        self._unread = unread
+        self._unread_answers = unread
         self._clock = clock
         self._wall_clock = wall_clock
-        self._backlog = Backlog(self._serve_deferred, clock, shell.is_clogged, self._shed, memory)
-        self._reservations = Reservations(
-            memory.reserved_bytes, answer=self._answer_about_room, is_unanswered=self._is_unanswered
+        self._access = AccessCheck() if access is None else access
+
+        self._backlog = Backlog(
+            serve=self._serve_deferred,
+            clock=clock,
+            is_clogged=shell.is_clogged,
+            shed=self._shed_read,
+            memory=memory,
         )
+        self._reservations = Reservations(
+            limit_bytes=memory.reserved_bytes,
+            answer=self._answer_request_for_room,
+            is_unanswered=self._is_unanswered,
+        )
+
         self._are_disk_reads_paused = False
-        self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
-        self._is_behind = False  # the client port ran out of time in the last turn
+        self._serve_bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
+        self._is_client_port_behind = False  # the last turn had no time to read all requests
         self._is_tick_pending = False  # the last turn was long, and the core's timers are due
-        self._chores_at = 0.0
+        self._next_chores_at = 0.0
 
     def start(
         self, boot_id: str, *, is_cold_starting: bool = False, missed_changes: bytes = b""
     ) -> None:
-        self._tell_time(self._clock())
+        """Tell the core that the process has started. `Started` describes the arguments."""
+        self._send_wall_time(self._clock())
         self._step(Started(boot_id, is_cold_starting, missed_changes), self._clock())
 
     def pause_s(self, ports_due: float) -> float:
@@ -125,12 +141,17 @@ class ShardLoop:
 
         ``ports_due`` is the monotonic time at which the network ports next need to be served.
         """
-        if self._backlog.waiting:
+        if self._backlog.bulk_requests:
             return 0.0
-        pause_s = min(self._core.due, ports_due) - self._clock()
-        if self._backlog.held or self._are_disk_reads_paused:
+
+        pause_s = min(self._core.next_turn_at, ports_due) - self._clock()
+
+        # No socket wakes the loop when a client reads its answers or memory becomes free.
+        if self._backlog.held_reads or self._are_disk_reads_paused:
             return min(pause_s, UNREAD_POLL_S)
-        return min(pause_s, POLL_S) if self._reservations.waiting else pause_s
+        if self._reservations.waiting:
+            return min(pause_s, POLL_S)
+        return pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
         """Run one iteration of the event loop: handle messages, replies, requests and timers.
@@ -140,73 +161,97 @@ class ShardLoop:
             peers: A reader for each link to a peer on which something has arrived.
             clients: The reader of the client port, if something has arrived there.
         """
+        # Hot path: a lone request gets a whole turn, so the steps are not split into methods.
         core = self._core
         backlog = self._backlog
-        now = self._clock()
-        # Without `_is_behind` no backlog would form:
+        started_at = self._clock()
+
+        # Bulk requests are served at once only early in a turn, and only if the loop is keeping up.
+        # Without `_is_client_port_behind` no backlog would form:
         # 1. Twenty connections each send a bulk request. Then a ping arrives.
         # 2. A turn serves the first request, as it has time. After that it has none to read more.
         # 3. So does every later turn, and the ping waits for all twenty.
-        has_no_time = backlog.waiting or self._is_behind or self._is_tick_pending
-        self._bulk_until = 0.0 if has_no_time else now + TURN_S
-        if self._unread.size_bytes or self._are_disk_reads_paused:
-            self._count_unread_answers(now)
-        # The chores have their own timer: on a saturated shard the core's falls due in the middle
-        # of a turn, and is set anew at its end.
-        if has_messages or now >= core.due or now >= self._chores_at:
-            self._begin_turn(now)
+        if backlog.bulk_requests or self._is_client_port_behind or self._is_tick_pending:
+            self._serve_bulk_until = 0.0
+        else:
+            self._serve_bulk_until = started_at + TURN_S
+
+        if self._unread_answers.size_bytes or self._are_disk_reads_paused:
+            self._recount_unread_answers(started_at)
+
+        # The chores have their own timer. On a saturated shard, the core's timer falls due in the
+        # middle of a turn and is reset at its end, so it is never due here.
+        are_chores_due = started_at >= self._next_chores_at
+        if has_messages or are_chores_due or started_at >= core.next_turn_at:
+            self._handle_worker_messages(started_at)
+
+        # Replies come before requests, because they end work and requests begin more.
         for peer in peers:
-            self._receive(peer, REPLY_TURN, now + TURN_S)
-        self._is_behind = clients is not None and self._receive(
-            clients, REQUEST_TURN, self._clock() + TURN_S
-        )
+            self._read_messages(peer, REPLY_TURN, started_at + TURN_S)
+        if clients is None:
+            self._is_client_port_behind = False
+        else:
+            deadline = self._clock() + TURN_S
+            self._is_client_port_behind = self._read_messages(clients, REQUEST_TURN, deadline)
+
         # Only once the complete requests are read can the chores tell that a long one is arriving.
-        if now >= self._chores_at:
-            self._chores_at = now + CHORES_S
-            self._shell.do_chores(now)
-        self._shell.serve_tcp(now)
-        if (backlog.waiting or backlog.held) and not self._is_tick_pending:
+        if are_chores_due:
+            self._next_chores_at = started_at + CHORES_S
+            self._shell.do_chores(started_at)
+        self._shell.serve_tcp(started_at)
+        if (backlog.bulk_requests or backlog.held_reads) and not self._is_tick_pending:
             backlog.serve_some()
-        began, now = now, self._clock()
-        is_long = now - began > TURN_S and not self._is_tick_pending
-        if core.has_work or now >= core.due:
+
+        # A long turn leaves the core's timers to the next turn, but that never happens twice.
+        now = self._clock()
+        is_long = now - started_at > TURN_S and not self._is_tick_pending
+        if core.has_work or now >= core.next_turn_at:
             self._step(TurnEnded(has_messages or bool(peers), is_long), now)
-        self._is_tick_pending = is_long and now >= core.due
+        self._is_tick_pending = is_long and now >= core.next_turn_at
+
         if self._reservations.waiting:
             self._reservations.tick(now)
 
-    def _count_unread_answers(self, now: float) -> None:
+    def _recount_unread_answers(self, now: float) -> None:
         """Notice what clients have read, and pause the disk's reads while too much is left.
 
         Delaying new reads is not enough: hundreds may be waiting for the disk already.
         """
-        self._unread.recount(now)
-        if self._unread.is_full != self._are_disk_reads_paused:
-            self._are_disk_reads_paused = self._unread.is_full
-            self._core.pause_disk_reads(is_paused=self._are_disk_reads_paused)
+        self._unread_answers.recount(now)
 
-    def _begin_turn(self, now: float) -> None:
-        self._tell_time(now)
+        should_pause = self._unread_answers.is_full
+        if should_pause != self._are_disk_reads_paused:
+            self._are_disk_reads_paused = should_pause
+            self._core.pause_disk_reads(is_paused=should_pause)
+
+    def _handle_worker_messages(self, now: float) -> None:
+        """Give the core the wall-clock time, and then the messages of the node's other workers."""
+        self._send_wall_time(now)
         for message in self._shell.worker_messages():
             self._step(message, self._clock())
 
-    def _tell_time(self, before: float) -> None:
-        wall = self._wall_clock()
-        now = self._clock()
-        self._step(TurnBegan(wall, now - before), now)
+    def _send_wall_time(self, earlier_reading: float) -> None:
+        """Read the wall clock for the core, which keeps track of its offset to the monotonic clock.
 
-    def _receive(self, receive: Receive, most: int, until: float) -> bool:
-        """Read up to ``most`` messages. Return True if time ran out while more may be waiting."""
-        for _ in range(most):
+        The wall clock is read between two readings of the monotonic clock, which limit the error.
+        """
+        wall_time = self._wall_clock()
+        now = self._clock()
+        self._step(TurnBegan(wall_time, age_s=now - earlier_reading), now)
+
+    def _read_messages(self, receive: Receive, limit: int, deadline: float) -> bool:
+        """Read up to ``limit`` messages. Return True if time ran out while more may be waiting."""
+        for _ in range(limit):
             if not receive():
                 break
-            if self._clock() >= until:
+            if self._clock() >= deadline:
                 return True
         return False
 
     # --- what the shell has received --------------------------------------------------------------
 
     def reply_received(self, node: str, reply: Reply) -> None:
+        """Give the core another member's reply to a request of this node."""
         self._step(PeerReplied(node, reply), self._clock())
 
     def frames_received(
@@ -223,9 +268,16 @@ class ShardLoop:
         try:
             request = decode_request(frames)
         except WireError as error:
+            # The request's id and kind are not known, so the reply has placeholders for them.
             self._core.reports.count("bad_requests")
-            refused = Intercepted(identity, 0, Kind.HELLO, Status.BAD_REQUEST, Refusal(str(error)))
-            self._step(refused, self._clock())
+            refusal = Intercepted(
+                identity=identity,
+                rid=0,
+                kind=Kind.HELLO,
+                status=Status.BAD_REQUEST,
+                fields=Refusal(str(error)),
+            )
+            self._step(refusal, self._clock())
         else:
             self.request_received(identity, request, sender, has_room)
 
@@ -243,28 +295,40 @@ class ShardLoop:
     ) -> None:
         """Check the recipient and the sender's rights; then defer the request or handle it."""
         now = self._clock()
-        # The comparison spares most requests the call.
+
+        # Hot path: the first comparison spares most requests the call.
         if request.to != self._view.as_recipient and self._view.is_someone_else(request.to):
             self._refuse_misdirected(identity, request, now)
             return
-        if (kind := request.kind) in sender.checked:
-            if refusal := self._access.refusal(sender, kind, request.fields):
+
+        if request.kind in sender.checked:
+            refusal = self._access.refusal(sender, request.kind, request.fields)
+            if refusal is not None:
+                status, fields = refusal
                 self._core.reports.count("forbidden")
-                self._step(Intercepted(identity, request.rid, kind, *refusal), now)
+                self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
                 return
-            if kind in BOUND:
+
+            # Some requests must carry their sender along, for checks that are made later.
+            if request.kind in BOUND:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)
+
+        # A client may ask for memory before it sends a large write.
         if request.slow:
             if request.slow.asked_bytes:
                 self._reservations.ask(identity, request, now)
                 return
             self._reservations.note_write(identity, request, now)
-        is_late = now >= self._bulk_until
-        may_wait = is_late or self._unread.size_bytes or self._backlog.held
-        if may_wait and has_room and self._defer(identity, request, is_late):
+
+        is_out_of_time = now >= self._serve_bulk_until
+        may_have_to_wait = (
+            is_out_of_time or self._unread_answers.size_bytes or self._backlog.held_reads
+        )
+        if may_have_to_wait and has_room and self._try_to_defer(identity, request, is_out_of_time):
             return
+
         self._step(Requested(identity, request, has_room), now)
 
     def _refuse_misdirected(self, identity: bytes, request: Request, now: float) -> None:
@@ -272,40 +336,48 @@ class ShardLoop:
 
         The core never sees such a request, so no handler needs to think of it.
         """
+        # Serving such requests would break the leases:
         # 1. All nodes crash, and n2 comes back at the address that n3 had.
         # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
         # 3. n2 would grant n1 a lease on two links, and one member would count as two.
         # 4. n2 would also grant itself a lease, and then wait for ever to hear from its holder.
         self._core.reports.count_refused(Status.MISDIRECTED)
-        refusal = Refusal(f"another node, {self._view.node}, now answers at its address")
-        self._step(
-            Intercepted(identity, request.rid, request.kind, Status.MISDIRECTED, refusal), now
-        )
 
-    def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
-        """Queue a bulk request, or a slow client's read, for later if it should not run now.
+        reason = Refusal(f"another node, {self._view.node}, now answers at its address")
+        refusal = Intercepted(identity, request.rid, request.kind, Status.MISDIRECTED, reason)
+        self._step(refusal, now)
 
-        A bulk request is queued only if ``is_late``: this loop iteration has no time left for it.
-        Return False if the caller has to serve the request at once.
+    def _try_to_defer(self, identity: bytes, request: Request, is_out_of_time: bool) -> bool:
+        """Queue a slow client's read, or a bulk request for which this iteration has no time left.
+
+        Return False if the request was not queued, so that the caller has to serve it at once.
         """
         backlog = self._backlog
-        if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
+        may_have_slow_clients = self._unread_answers.size_bytes or backlog.held_reads
+        if may_have_slow_clients and backlog.hold_if_clogged(identity, request):
             return True
-        return is_late and backlog.takes(identity, request)
+        return is_out_of_time and backlog.queue_if_bulk(identity, request)
+
+    # --- callbacks of the backlog and the reservations --------------------------------------------
 
     def _serve_deferred(self, identity: bytes, request: Request, now: float) -> None:
         self._step(Requested(identity, request), now)
 
-    def _answer_about_room(self, identity: bytes, rid: int, kind: Kind, status: Status) -> None:
+    def _shed_read(self, identity: bytes, request: Request) -> None:
+        """Refuse a read because too many are already waiting for slow clients."""
+        self._core.reports.count_refused(Status.SHED)
+        refusal = Intercepted(identity, request.rid, request.kind, Status.SHED, _TOO_MANY_UNREAD)
+        self._step(refusal, self._clock())
+
+    def _answer_request_for_room(
+        self, identity: bytes, rid: int, kind: Kind, status: Status
+    ) -> None:
+        """Tell a client to send its large write (PROCEED), or to ask for memory again (SHED)."""
         if status is Status.SHED:
             self._core.reports.count("writes_delayed_for_memory")
         self._step(Intercepted(identity, rid, kind, status, _NO_TEXT), self._clock())
 
     def _is_unanswered(self, identity: bytes, client: bytes, rid: int) -> bool:
-        is_queued = (identity, client, rid) in self._backlog.waiting
+        """Return whether a write is still in the backlog, or waits for a disk or a replica."""
+        is_queued = QueuedRequestId(identity, client, rid) in self._backlog.bulk_requests
         return is_queued or self._core.is_deferred(identity, rid)
-
-    def _shed(self, identity: bytes, request: Request) -> None:
-        self._core.reports.count_refused(Status.SHED)
-        refused = Intercepted(identity, request.rid, request.kind, Status.SHED, _UNREAD)
-        self._step(refused, self._clock())

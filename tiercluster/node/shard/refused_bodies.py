@@ -1,4 +1,4 @@
-"""The large bodies of writes that were refused, so that their retries need not bring them again.
+"""Keeps the large bodies of refused writes, so that their retries need not send them again.
 
 A write must arrive before its deadline, or it could undo a later one (`RequestGate.check`). On a
 slow link a large body takes longer than any timeout. So it arrives late and is refused, and its
@@ -9,12 +9,18 @@ client sends only the header again, with a new deadline and the id of the refuse
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Request
 from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
 KEPT_S = 30.0
+
+
+class _KeptBody(NamedTuple):
+    body: bytes
+    expires_at: float
 
 
 class RefusedBodies:
@@ -25,25 +31,31 @@ class RefusedBodies:
 
     def __init__(self, memory: MemoryBudget = AMPLE) -> None:
         self._max_bytes = memory.refused_body_bytes  # above it the oldest are dropped
-        self._kept = OrderedDict[tuple[bytes, int], tuple[bytes, float]]()
+        self._bodies = OrderedDict[tuple[bytes, int], _KeptBody]()  # the oldest first
         self.size_bytes = 0
 
     def keep(self, request: Request, now: float) -> None:
-        key = request.client, request.rid
-        if len(request.body) >= LARGE_BYTES and key not in self._kept:
-            self._kept[key] = request.body, now + KEPT_S
-            self.size_bytes += len(request.body)
-            self.expire(now)
+        """Keep a refused write's body for a while, if it is large."""
+        if len(request.body) < LARGE_BYTES or (request.client, request.rid) in self._bodies:
+            return
+
+        self._bodies[request.client, request.rid] = _KeptBody(request.body, now + KEPT_S)
+        self.size_bytes += len(request.body)
+        self.expire(now)
 
     def pop(self, client: bytes, rid: int) -> bytes:
         """Remove and return a request's body, or return empty bytes if it is not kept."""
-        body, _ = self._kept.pop((client, rid), (b"", 0.0))
-        self.size_bytes -= len(body)
-        return body
+        kept_body = self._bodies.pop((client, rid), None)
+        if kept_body is None:
+            return b""
+
+        self.size_bytes -= len(kept_body.body)
+        return kept_body.body
 
     def expire(self, now: float) -> None:
-        while self._kept:
-            key, (_, until) = next(iter(self._kept.items()))
-            if now < until and self.size_bytes <= self._max_bytes:
+        """Drop the oldest bodies while they have expired, or all together take too much memory."""
+        while self._bodies:
+            (client, rid), oldest = next(iter(self._bodies.items()))
+            if now < oldest.expires_at and self.size_bytes <= self._max_bytes:
                 return
-            self.pop(*key)
+            self.pop(client, rid)

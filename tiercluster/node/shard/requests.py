@@ -1,4 +1,4 @@
-"""A data request from its arrival to its answer.
+"""Takes a client's read or write from its arrival at a node to its answer.
 
     arrived --its id is known--> the answer that was saved for it (`retries`)
             --the gate refuses it--> refused, and nothing has been applied
@@ -12,14 +12,13 @@
                 the answer is saved for a retry, and sent <--------------------------'
 
 An answer that has waited is sent only if its keys have kept their owner meanwhile. While a working
-disk or a new map causes the wait, the sender is told so (`Replies.tell_waiting`).
+disk or a new map causes the wait, the sender is told so (`Replies.notify_waiting_senders`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import takewhile
 
 from tiercluster.cluster.protocol.messages import (
     MISS,
@@ -62,23 +61,36 @@ from tiercluster.node.store.background import BackgroundBudget
 
 from .engine import ShardEngine
 from .refused_bodies import RefusedBodies
-from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
-from .status import MAX_CALL_S, StatusReports
+from .retries import (
+    REPLICATED,
+    IdempotencyKey,
+    Retries,
+    SavedAnswer,
+    is_set,
+    with_earlier_versions,
+    without_stored_keys,
+)
+from .status import StatusReports
 
-DATA = WRITES | kinds_for(Handler.READ, Handler.READ_ALL)
-WHOLE_NODE = kinds_for(Handler.READ_ALL, Handler.WRITE_ALL)
+DATA = WRITES | kinds_for(Handler.READ, Handler.READ_ALL)  # the requests that need a lease
+WHOLE_NODE = kinds_for(Handler.READ_ALL, Handler.WRITE_ALL)  # those that name no keys
 
-_ITSELF = b"\0itself"  # in place of a connection; compared by identity
-_NOT_KNOWN = "the keys have another owner"
-_UNSEEN = "this node has not seen all writes of the key since the first attempt"
-_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"))
-_MAY_ADD = Kind.STORE, Kind.INCR
+MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
+MAX_DEFERRED_S = 150.0  # a request that has waited for longer gets no further signs of life
+
+# Stands for the connection in a request that this node sends to itself. It is compared with `is`.
+_ITSELF = b"\0itself"
+_KINDS_THAT_ADD_DATA = Kind.STORE, Kind.INCR
+
+_KEYS_HAVE_MOVED = "the keys have another owner"
+_MISSED_WRITES = "this node has not seen all writes of the key since the first attempt"
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
-_SERVED = int(SlotState.SERVED)
-_RETRY = Status.RETRY  # avoids a slow enum lookup
+_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"))
 _WAITING = Refusal("")
 
-MAX_DEFERRED_S = 150.0  # a request that has waited for longer gets no further signs of life
+# Hot path: a module's constant is faster to look up than an enum's member.
+_SERVED = int(SlotState.SERVED)
+_RETRY = Status.RETRY
 
 
 class Requests:
@@ -88,113 +100,159 @@ class Requests:
         self, engine: ShardEngine, gate: RequestGate, replies: Replies, reports: StatusReports
     ) -> None:
         self._engine = engine
+        self._gate = gate
+        self._replies = replies
+        self._reports = reports
+
+        # Hot path: these shortcuts save an attribute lookup for each request.
+        self._view = engine.view
         self._verbs = engine.verbs
         self._sender = engine.sender
         self._ledger_index = engine.store.ledger_index
-        self._accounts = engine.store.accounts
-        self._gate = gate
-        self._view = engine.view
-        self._replies = replies
-        self._reports = reports
+        self._quota_accounts = engine.store.accounts
+
         self.retries = Retries(engine)
-        self._bodies = RefusedBodies(engine.store.memory)
-        self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
+        self._refused_bodies = RefusedBodies(engine.store.memory)
+        # By client id and request id, the newest duplicate of each write that is not answered yet.
+        self._waiting_duplicates: dict[IdempotencyKey, Origin] = {}
 
     def expire(self, now: float) -> None:
+        """Forget whatever was kept for requests whose clients have given up by now."""
         self.retries.expire(now)
-        self._bodies.expire(now)
+        self._refused_bodies.expire(now)
         self._replies.expire(now)
-        self._again = {
-            idempotency_key: o
-            for idempotency_key, o in self._again.items()
-            if self.retries.answers.knows(*idempotency_key) or self._replies.holds(*idempotency_key)
-        }
+
+        for client, rid in list(self._waiting_duplicates):
+            is_remembered = self.retries.answers.knows(client, rid)
+            if not is_remembered and not self._replies.is_write_deferred(client, rid):
+                del self._waiting_duplicates[client, rid]
 
     # --- requests ---------------------------------------------------------------------------------
 
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
-        """Handle a data request, whose keys are in ``origin``."""
-        is_write = request.kind in WRITES
-        # A write that waits for a disk may outlast the record of its id.
-        if is_write and (
-            self.retries.answers.knows(request.client, request.rid)
-            or (request.retry and self._replies.holds(request.client, request.rid))
-        ):
-            known = self.retries.answers.answer(request.client, request.rid)
-            if known is not None:
-                self._say(origin, known, now)
-            else:  # not answered yet; the connection of the first attempt may be gone
-                self._again[request.client, request.rid] = origin
-                self._replies.defer(origin, now)
-            return
-        if is_write:
-            origin.deadline = origin.kept_until = origin.deadline or now + MAX_CALL_S
-            if request.slow:
-                origin.kept_until += request.slow.kept_ms / 1000
-                if (whole := self._with_body(request, request.slow)) is None:
-                    text = "the value of the refused request is no longer kept"
-                    self._turn_down(origin, request, Status.RETRY, text, now, lacks_body=True)
+        """Admit a data request and carry it out, unless it is a write that was applied before.
+
+        ``has_room`` is False if the request's connection is beyond the node's limit.
+        """
+        if request.kind in WRITES:
+            # A write that waits for a disk may outlast the record of its id, hence the second test.
+            is_duplicate = self.retries.answers.knows(request.client, request.rid) or (
+                request.retry and self._replies.is_write_deferred(request.client, request.rid)
+            )
+            if is_duplicate:
+                self._answer_duplicate(origin, request, now)
+                return
+
+            if not origin.deadline:
+                origin.deadline = now + MAX_CALL_S
+            origin.kept_until = origin.deadline
+
+            if request.slow or request.retry:
+                prepared_write = self._prepare_slow_or_retried_write(origin, request, now)
+                if prepared_write is None:
                     return
-                request = whole
-        if (
-            is_write
-            and request.retry
-            and self.retries.may_have_forgotten(request, origin.kept_until)
-        ):
-            # This comes before the gate:
-            # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
-            # 2. Its retry arrives while the lease has lapsed, and the gate refuses it.
-            # 3. A refusal says that nothing was applied, so the client counts again under a new id.
-            text = "too many writes to remember"
-            self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
-            return
+                request = prepared_write
+
         slots = slots_of(origin.keys)
         admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
         if admission is not PASS:
-            self._reports.count_refused(admission.status)
-            if admission is _HANDOFF and self._view.is_spreading(now):
-                self._replies.send_waiting(origin, now)
-            self._turn_down(origin, request, admission.status, admission.text, now)
-            return
-        if not request.prior:
+            self._refuse_admission(origin, request, admission, now)
+        elif not request.prior:  # no earlier attempt was sent to another owner
             self._apply(origin, request, slots, now)
         elif is_set(request):
             self._retry_set(origin, request, slots, now)
         else:
-            self._retry_other(origin, request, slots, now)
+            self._retry_other_write(origin, request, slots, now)
 
-    def _with_body(self, request: Request, slow: Slow) -> Request | None:
+    def _answer_duplicate(self, origin: Origin, write: Request, now: float) -> None:
+        """Answer a write that has arrived before under the same id, without applying it again."""
+        saved_answer = self.retries.answers.answer(write.client, write.rid)
+        if saved_answer is not None:
+            self._send_saved_answer(origin, saved_answer, now)
+            return
+
+        # The first attempt is still waiting. Its connection may be gone, so both will be answered.
+        self._waiting_duplicates[write.client, write.rid] = origin
+        self._replies.defer(origin, now)
+
+    def _prepare_slow_or_retried_write(
+        self, origin: Origin, write: Request, now: float
+    ) -> Request | None:
+        """Make the extra checks for a write that comes over a slow link, or is being retried.
+
+        Returns:
+            The write with its complete body, or None if it has been refused.
+        """
+        if write.slow:
+            origin.kept_until += write.slow.kept_ms / 1000
+            complete_write = self._with_kept_body(write, write.slow)
+            if complete_write is None:
+                text = "the value of the refused request is no longer kept"
+                self._refuse(origin, write, Status.RETRY, text, now, lacks_body=True)
+                return None
+            write = complete_write
+
+        # This comes before the admission checks. Otherwise:
+        # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
+        # 2. Its retry arrives while the lease has lapsed, and is not admitted.
+        # 3. That refusal says that nothing was applied, so the client counts again under a new id.
+        if write.retry and self.retries.may_have_forgotten(write, origin.kept_until):
+            self._refuse(origin, write, Status.UNKNOWN_OUTCOME, "too many writes to remember", now)
+            return None
+
+        return write
+
+    def _with_kept_body(self, write: Request, slow: Slow) -> Request | None:
         """Complete a retried write with the large body that was kept from its refused attempt.
 
         Instead of resending the body, the client gives that attempt's id in ``slow.body_of``.
-        Return the request unchanged if it gives none, and None if the body is no longer kept.
+        Return the write unchanged if it gives none, and None if the body is no longer kept.
         """
         if not slow.body_of:
-            return request
-        body = self._bodies.pop(request.client, slow.body_of)
-        return replace(request, body=body) if len(body) == slow.body_bytes else None
+            return write
+
+        body = self._refused_bodies.pop(write.client, slow.body_of)
+        if len(body) != slow.body_bytes:
+            return None
+        return replace(write, body=body)
+
+    def _refuse_admission(
+        self, origin: Origin, request: Request, admission: Admission, now: float
+    ) -> None:
+        """Refuse a request that has failed the admission checks."""
+        self._reports.count_refused(admission.status)
+
+        # A handoff ends once the other members have the new map, so the client should keep trying.
+        if admission is _HANDOFF and self._view.is_spreading(now):
+            self._replies.send_waiting(origin, now)
+
+        self._refuse(origin, request, admission.status, admission.text, now)
 
     def _apply(self, origin: Origin, request: Request, slots: Sequence[int], now: float) -> None:
+        """Carry out an admitted request, and answer it now or once its result is ready.
+
+        A write may still be refused here, because of lagging replicas or its namespace's quota.
+        """
         if request.kind in WRITES:
             if self._sender.is_full(slots):
                 self._reports.count_refused(Status.SHED)
-                self._turn_down(
-                    origin, request, Status.SHED, "the replicas of these keys are lagging", now
-                )
+                reason = "the replicas of these keys are lagging"
+                self._refuse(origin, request, Status.SHED, reason, now)
                 return
-            is_limited = self._accounts and request.kind in _MAY_ADD
-            if is_limited and not self._engine.quotas.admits(origin.keys, now):
-                self._turn_down(origin, request, Status.RETRY, _OVER_QUOTA, now)
+
+            may_exceed_quota = self._quota_accounts and request.kind in _KINDS_THAT_ADD_DATA
+            if may_exceed_quota and not self._engine.quotas.admits(origin.keys, now):
+                self._refuse(origin, request, Status.RETRY, _OVER_QUOTA, now)
                 return
+
+            # Hot path: this is `_remember_write` without an answer, written out to save a call.
+            application = request.sender.application
             self.retries.answers.begin(
-                request.client,
-                request.rid,
-                origin.kept_until,
-                now,
-                None,
-                request.sender.application,
+                request.client, request.rid, origin.kept_until, now, None, application
             )
             origin.client = request.client
+
+        # Hot path: a GET skips the general dispatch in `Verbs.handle`.
         fields = request.fields
         if type(fields) is Get:
             origin.claims = fields.claims
@@ -202,10 +260,11 @@ class Requests:
             answer = self._verbs.get(fields, slots, origin, now)
         else:
             answer = self._verbs.handle(request, slots, origin, now)
-        if answer:
-            self._answer(origin, answer, now)
-        else:
+
+        if answer is None:
             self._replies.defer(origin, now)
+        else:
+            self._answer_when_safe(origin, answer, now)
 
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
@@ -214,43 +273,55 @@ class Requests:
 
         If this node cannot tell which those are, respond with UNKNOWN_OUTCOME.
         """
-        done = self.retries.earlier_versions(request, slots, now)
-        if done is None:
-            self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
+        earlier_versions = self.retries.earlier_versions(request, slots, now)
+        if earlier_versions is None:
+            self._refuse(origin, request, Status.UNKNOWN_OUTCOME, _MISSED_WRITES, now)
             return
-        origin.prior = request.prior
-        origin.done = done
-        rest = rest_of(request, done)
-        self._apply(origin, rest, slots_of(keys_of(rest)), now)
 
-    def _retry_other(
+        # The answer must cover all keys, so it will need the versions of the earlier attempts.
+        origin.prior = request.prior
+        origin.done = earlier_versions
+
+        remainder = without_stored_keys(request, earlier_versions)
+        self._apply(origin, remainder, slots_of(keys_of(remainder)), now)
+
+    def _retry_other_write(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
         """Handle the retry of a write, other than a SET, that an earlier owner may have applied."""
-        earlier = self.retries.earlier_answer(request, slots, now)
-        if earlier is None:
+        earlier_answer = self.retries.earlier_answer(request, slots, now)
+        if earlier_answer is None:
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
             self._apply(origin, request, slots, now)
-        elif isinstance(earlier.fields, Refusal):
-            self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
-        else:
-            # Other replicas of the lost owner may lack the write until they confirm our resend.
-            self._remember(origin, request, None, now)
-            origin.client = request.client
-            self._answer(origin, (earlier.status, earlier.fields, b""), now)
+            return
 
-    def _remember(
+        if isinstance(earlier_answer.fields, Refusal):
+            self._refuse(origin, request, earlier_answer.status, earlier_answer.fields.text, now)
+            return
+
+        # The write was applied, but other replicas of the earlier owner may not have it until they
+        # confirm that we have resent it. So the answer waits like that of a new write.
+        self._remember_write(origin, request, answer=None, now=now)
+        origin.client = request.client
+        self._answer_when_safe(origin, (earlier_answer.status, earlier_answer.fields, b""), now)
+
+    def _remember_write(
         self, origin: Origin, write: Request, answer: SavedAnswer | None, now: float
     ) -> None:
         """Remember a write that is not applied here, so that its duplicates are not either."""
         self.retries.answers.begin(
-            write.client, write.rid, origin.kept_until, now, answer, write.sender.application
+            client=write.client,
+            rid=write.rid,
+            deadline=origin.kept_until,
+            now=now,
+            answer=answer,
+            application=write.sender.application,
         )
 
-    def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
-        self._replies.send(origin, known.status, known.fields, b"", now)
+    def _send_saved_answer(self, origin: Origin, answer: SavedAnswer, now: float) -> None:
+        self._replies.send(origin, answer.status, answer.fields, b"", now)
 
-    def _turn_down(
+    def _refuse(
         self,
         origin: Origin,
         request: Request,
@@ -260,33 +331,42 @@ class Requests:
         *,
         lacks_body: bool = False,
     ) -> None:
-        """Refuse a data request."""
-        # A refused write stays refused:
+        """Refuse a data request. If it is a write, its duplicates will be refused too.
+
+        ``lacks_body`` tells the client that it must send the write's body again.
+        """
+        # A refused write must stay refused:
         # 1. We refuse an INCR. The refusal is delayed, so the client sends the request again.
-        # 2. The refusal arrives. The client takes it that nothing was applied, and uses a new id.
+        # 2. The refusal arrives. The client concludes that nothing was applied, and uses a new id.
         # 3. By now we serve. If we applied both the copy and the new request, it would count twice.
         if request.kind in WRITES:
-            is_known = status is not Status.UNKNOWN_OUTCOME
-            answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text))
-            self._remember(origin, request, answer, now)
-            self._bodies.keep(request, now)
+            if status is Status.UNKNOWN_OUTCOME:
+                answer_for_duplicates = SavedAnswer(status, Refusal(text))
+            else:
+                answer_for_duplicates = _REFUSED_BEFORE
+            self._remember_write(origin, request, answer_for_duplicates, now)
+            self._refused_bodies.keep(request, now)
+
         self._replies.refuse(origin, status, text, now, lacks_body=lacks_body)
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
-        """Send a response once the changes that it reveals are replicated and, if need be, on disk.
+    def _answer_when_safe(self, origin: Origin, answer: Answer, now: float) -> None:
+        """Send an answer once the changes that it reveals are replicated and, if need be, on disk.
 
-        Replication keeps the response true if this node dies. For persistent values, the commit to
+        Replication keeps the answer true if this node dies. For persistent values, the commit to
         disk keeps it true even if all nodes die.
         """
+        # If the ledger's writer holds the answer back, it returns it after its next commit.
         if self._ledger_index.is_used and self._engine.ledger_writer.holds(origin, answer, now):
             self._replies.defer(origin, now)
             return
+
         status, fields, body = answer
-        if origin.done:
-            fields = answer_for_all(fields, origin.done)
-        # Reads wait, too:
+        if origin.done:  # a retried SET, of which earlier attempts may have stored some keys
+            fields = with_earlier_versions(fields, origin.done)
+
+        # Reads wait for the replicas, too. Otherwise:
         # 1. Client A writes x = 2. The change is on its way to the replica, and A's answer is held.
         # 2. Client B reads x, and gets 2 at once.
         # 3. This node dies before the change arrives. The replica takes over, and B reads x = 1.
@@ -294,123 +374,182 @@ class Requests:
             self._sender.hold(origin, (status, fields, body))
             self._replies.defer(origin, now)
             return
+
         if origin.claims and type(fields) is Values and MISS in fields.sizes:
-            fields = self._with_claims(origin, fields, now)
-        self._finish(origin, status, fields, body, now)
+            fields = self._claim_missing_keys(origin, fields, now)
+        self._send_final_answer(origin, status, fields, body, now)
 
-    def _with_claims(self, origin: Origin, values: Values, now: float) -> Values:
-        """Store placeholders for the keys that a read missed, and return their versions too.
+    def _claim_missing_keys(self, origin: Origin, values: Values, now: float) -> Values:
+        """Store placeholders for the keys that a read missed, and add their versions to its answer.
 
-        A placeholder (claim) marks that the client is computing the value. The response may contain
+        A placeholder (claim) marks that the client is computing the value. The answer may contain
         hits, so it does not wait for the placeholders to be replicated. If this node dies first,
         the client's computed value is refused, because no later owner issues the same version.
         """
-        claimed = [
-            self._claim(key, token, origin.under, now) if token and size == MISS else 0
-            for key, token, size in zip(origin.keys, origin.claims, values.sizes, strict=True)
-        ]
-        return replace(values, claimed=tuple(claimed))
+        claim_versions = []
+        for key, token, size in zip(origin.keys, origin.claims, values.sizes, strict=True):
+            if token and size == MISS:
+                claim_versions.append(self._claim(key, token, origin.under, now))
+            else:
+                claim_versions.append(0)  # on the wire, 0 means that the key was not claimed
 
-    def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
+        return replace(values, claimed=tuple(claim_versions))
+
+    def _claim(self, key: bytes, token: int, map_version: int, now: float) -> int:
         """Mark a missing key as being computed by a client, and return the placeholder's version.
 
         The placeholder contains the client's ``token``. Return 0 if a write would be refused now.
         Lease and ownership are checked again, because the read may have waited since it was
-        admitted under tier map version ``under``.
+        admitted under ``map_version``.
         """
-        slots = (slot_of(key),)
-        if not self._gate.still_serves(slots, under, now) or self._sender.is_full(slots):
+        slot = slot_of(key)
+        if not self._gate.still_serves((slot,), map_version, now):
             return 0
-        if self._accounts and not self._engine.quotas.admits((key,), now):
+        if self._sender.is_full((slot,)):
             return 0
-        return self._verbs.claim(key, slots[0], token, now)
+        if self._quota_accounts and not self._engine.quotas.admits((key,), now):
+            return 0
+
+        return self._verbs.claim(key, slot, token, now)
 
     def complete(self, effect: InnerEffect, now: float) -> None:
-        """Resume a deferred request, or record a replicated write for deduplication."""
+        """Handle an item in the outbox that is meant for the shard itself, not for the network.
+
+        Such an item resumes a request that had to wait, records a replicated write so that its
+        retry is recognized, or is a message from this node to itself.
+        """
         epoch = self._engine.replica_state.epoch
         match effect:
-            case Release(origin, answer, True):
-                self._finish(origin, *answer, now)
-            case Release(origin, answer) if origin.client:
-                self._refuse_moved(origin, answer[1], now)
-            case Release(origin):
-                self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
+            case Release(origin, answer, True):  # the replicas have confirmed the changes
+                self._send_final_answer(origin, *answer, now)
+            case Release(origin, answer):
+                self._refuse_unconfirmed(origin, answer, now)
             case Remembered():
-                saved = SavedAnswer(Status.OK, effect.fields, effect.slot, epoch)
+                saved_answer = SavedAnswer(Status.OK, effect.fields, effect.slot, epoch)
+                deadline = now + effect.left_s
                 self.retries.answers.begin(
-                    effect.client, effect.rid, now + effect.left_s, now, saved, REPLICATED
+                    effect.client, effect.rid, deadline, now, saved_answer, REPLICATED
                 )
             case SetKeys():
                 self.retries.remember_set(effect, epoch, now)
-            case ToItself(kind, asked, request_id):
-                version = self._view.version
-                request = Request.plain(kind, request_id, NO_CLIENT, asked, version)
-                origin = Origin(_ITSELF, request_id, kind, keys=keys_of(request), under=version)
-                self.serve(origin, request, now)
-                self._engine.cold_queue.flush(now)  # this step has sent its reads already
+            case ToItself():
+                self._serve_own_request(effect, now)
             case FromItself(reply):
                 self._engine.peers.finish(reply.rid, reply, now)
-            case LateAnswer(origin, status, fields, body):
-                if origin.withheld is not None:
-                    self._remember_store(origin, answer_for_all(origin.withheld, origin.done), now)
-                # The gate was passed before the wait:
-                # 1. A write is stored, and its answer waits for the disk.
-                # 2. The slot moves, before the next owner has confirmed the write. The stream
-                #    forgets the change, so nothing would hold the answer back.
-                # 3. The client would hear that its write is done, and read the older value there.
-                if status is Status.OK and self._has_moved(origin):
-                    self._refuse_moved(origin, answer_for_all(fields, origin.done), now)
-                else:
-                    self._answer(origin, (status, fields, body), now)
+            case LateAnswer():
+                self._send_late_answer(effect, now)
+
+    def _serve_own_request(self, own_request: ToItself, now: float) -> None:
+        """Serve a data request that a background job sends to this node, like any other node's."""
+        kind = own_request.kind
+        rid = own_request.request_id
+        map_version = self._view.version
+
+        request = Request.plain(kind, rid, NO_CLIENT, own_request.fields, map_version)
+        origin = Origin(_ITSELF, rid, kind, keys=keys_of(request), under=map_version)
+        self.serve(origin, request, now)
+
+        # The core has already flushed this step's disk reads, and this request may have added some.
+        self._engine.cold_queue.flush(now)
+
+    def _send_late_answer(self, late_answer: LateAnswer, now: float) -> None:
+        """Answer a request that has waited for a disk or a replica, unless its keys have moved."""
+        origin = late_answer.origin
+
+        # The write was applied, but its result is withheld because the disk did not commit in time.
+        if origin.withheld is not None:
+            withheld_result = with_earlier_versions(origin.withheld, origin.done)
+            self._remember_unacknowledged_set(origin, withheld_result, now)
+
+        # The request was admitted before its wait, so ownership must be checked again:
+        # 1. A write is stored, and its answer waits for the disk.
+        # 2. The slot moves, before the next owner has confirmed the write. The stream
+        #    forgets the change, so nothing would hold the answer back.
+        # 3. The client would hear that its write is done, and read the older value there.
+        if late_answer.status is Status.OK and self._has_moved(origin):
+            self._refuse_moved(origin, with_earlier_versions(late_answer.fields, origin.done), now)
+            return
+
+        answer = late_answer.status, late_answer.fields, late_answer.body
+        self._answer_when_safe(origin, answer, now)
 
     def _has_moved(self, origin: Origin) -> bool:
         """Return whether the keys changed owner while the request awaited the disk or a replica.
 
-        The new owner may lack the value that the answer would confirm or return. The result is
+        The new owner may not have the value that the answer would confirm or return. The result is
         False if there were no replicas during the wait, as the new owner then starts empty.
         """
-        if origin.under > self._view.last_replicated:
+        admitted_in_version = origin.under
+        if admitted_in_version > self._view.last_replicated:
             return False
-        slots = slots_of(origin.keys)
-        is_ours = self._sender.owned.has_all(origin.keys)
-        return not is_ours or self._gate.has_gained(slots, origin.under)
 
-    def _remember_store(self, origin: Origin, fields: Result, now: float) -> None:
-        """Remember the versions of a write that was applied, but not acknowledged to its client.
+        if not self._sender.owned.has_all(origin.keys):
+            return True
+        # The keys are ours now, but they may have moved away and back.
+        return self._gate.has_gained(slots_of(origin.keys), admitted_in_version)
 
-        Its retry would otherwise store the values again, over later writes.
+    def _remember_unacknowledged_set(self, origin: Origin, result: Result, now: float) -> None:
+        """Remember the versions of a SET that was applied, but not acknowledged to its client.
+
+        Its retry would otherwise store the values again, over later writes. Other kinds of requests
+        are ignored.
         """
-        if origin.client and isinstance(fields, Stored):
-            rid = origin.prior or origin.rid
-            left_s = origin.kept_until - now
-            stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
-            stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
-            self.retries.set_moved(stored, stayed, now)
+        if not origin.client or not isinstance(result, Stored):
+            return
 
-    def _refuse_moved(self, origin: Origin, fields: Result, now: float) -> None:
-        self._remember_store(origin, fields, now)
+        first_attempt_rid = origin.prior or origin.rid
+        stored = SetKeys(
+            client=origin.client,
+            rid=first_attempt_rid,
+            left_s=origin.kept_until - now,
+            keys=origin.keys,
+            versions=result.versions,
+        )
+        has_kept_owner = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
+        self.retries.remember_unacknowledged_set(stored, has_kept_owner, now)
+
+    def _refuse_unconfirmed(self, origin: Origin, answer: Answer, now: float) -> None:
+        """Refuse a request whose answer was held for a confirmation that may never come."""
+        is_write = bool(origin.client)
+        if is_write:
+            _, result, _ = answer
+            self._refuse_moved(origin, result, now)
+        else:
+            self._replies.refuse(origin, Status.RETRY, _KEYS_HAVE_MOVED, now)
+
+    def _refuse_moved(self, origin: Origin, result: Result, now: float) -> None:
+        """Send MOVED in place of a request's result, because its keys have changed owner."""
+        self._remember_unacknowledged_set(origin, result, now)
+
         text = "the keys changed owner before the new owner confirmed this value"
-        if origin.client:
-            self._finish(origin, Status.MOVED, Refusal(text), b"", now)
+        is_write = bool(origin.client)
+        if is_write:
+            self._send_final_answer(origin, Status.MOVED, Refusal(text), b"", now)
         else:
             self._replies.refuse(origin, Status.MOVED, text, now)
 
-    def _finish(
+    def _send_final_answer(
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
-        """Send the final answer. A write's answer is also saved, and sent to a waiting retry."""
+        """Send the final answer. That of a write is also saved, and sent to a waiting retry."""
+        # The inliner replaces the manifests of large values by the values, and then answers.
         if origin.manifests and type(fields) is Values:
             self._engine.parts.inliner.complete(origin, fields, body, now)
             return
+
         if status is _RETRY and self._engine.is_worth_waiting_for(now):
             self._replies.send_waiting(origin, now)
-        if origin.client:
-            slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
-            answered = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
-            self.retries.answers.finish(origin.client, origin.rid, answered)
-            again = self._again.pop((origin.client, origin.rid), None) if self._again else None
-            if again is not None and again.identity != origin.identity:
-                self._say(again, answered, now)
+
+        if origin.client:  # only writes have this set
+            slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else None
+            saved_answer = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
+            self.retries.answers.finish(origin.client, origin.rid, saved_answer)
+
+            if self._waiting_duplicates:
+                duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
+                if duplicate is not None and duplicate.identity != origin.identity:
+                    self._send_saved_answer(duplicate, saved_answer, now)
+
         self._replies.send(origin, status, fields, body, now)
 
 
@@ -419,7 +558,7 @@ def keys_of(request: Request) -> Sequence[bytes]:
     return () if request.kind in WHOLE_NODE else request.fields.keys  # type: ignore[attr-defined]
 
 
-# --- the gate -------------------------------------------------------------------------------------
+# --- admission ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,14 +570,16 @@ class Admission:
 
 
 PASS = Admission(Status.OK, "")
-_LATE = Admission(Status.DEADLINE, "the request arrived after its deadline")
-_CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
+_PAST_DEADLINE = Admission(Status.DEADLINE, "the request arrived after its deadline")
+_NOT_SERVING = Admission(
+    Status.RETRY, "this node is not serving (starting, stopping, or voted out)"
+)
 _NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
-_BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
+_MAP_NOT_APPLIED = Admission(Status.RETRY, "this node has not applied that map yet")
 _HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"
 )
-_STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
+_STALE_MAP = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
 _FENCED = Admission(Status.FENCED, "quorum is lost")
 _NO_ROOM = Admission(
     Status.SHED, "it has reached the number of connections that its open file limit allows"
@@ -459,58 +600,64 @@ class RequestGate:
         self.open = False
 
     def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
-        """Return PASS, or the status to refuse with. ``slots``: those of the request's keys."""
+        """Return PASS if this node may serve a request for keys in these slots, or else why not."""
+        # A request must not be applied after its deadline:
         # 1. A client sends x = 1. The message is stuck in a connection, and the call times out.
         # 2. The client writes x = 2 over another connection, and that is acknowledged.
         # 3. The first message arrives. Applied now, it would bring the older value back.
         if request.deadline_ms and now * 1000 > request.deadline_ms:
-            return _LATE
+            return _PAST_DEADLINE
+
         if not self.open or now >= self._lease.held_until:
-            return self._refusal(now)
+            return self._why_not_serving(now)
         if request.map_version > self._view.version:
-            return _BEHIND
+            return _MAP_NOT_APPLIED
         if request.kind not in WHOLE_NODE:
             return self._check_slots(slots, request.map_version)
+
+        # A scan or a prefix delete goes to every member, so its client must know the current ones.
         if request.map_version < self._ownership.ring_version:
-            return _STALE  # a client that asks every member must know them all
+            return _STALE_MAP
         return PASS if self._ownership.is_handoff_complete else _HANDOFF
 
-    def _refusal(self, now: float) -> Admission:
+    def _why_not_serving(self, now: float) -> Admission:
         """Return the refusal for a node that is stopped, not ready, or without quorum or lease."""
         if self._view.map.is_stopped:
             return Admission(Status.RETRY, self._view.map.why_stopped)
         if self._lease.has_lost_quorum(now):
             return _FENCED
-        return _NO_LEASE if self.open else _CLOSED
+        return _NO_LEASE if self.open else _NOT_SERVING
 
-    def _check_slots(self, slots: Sequence[int], version: int) -> Admission:
-        states = self._ownership.slots
-        gained = self._ownership.gained
+    def _check_slots(self, slots: Sequence[int], map_version: int) -> Admission:
+        """Return PASS if this node serves all these slots, and has owned them since that map."""
+        state_by_slot = self._ownership.slots
+        gained_in_version = self._ownership.gained
         for slot in slots:
-            if states[slot] != _SERVED:
-                return _HANDOFF if states[slot] == SlotState.HANDOFF else _STALE
+            if state_by_slot[slot] != _SERVED:
+                return _HANDOFF if state_by_slot[slot] == SlotState.HANDOFF else _STALE_MAP
+
             # It is not enough that the slot is ours now:
             # 1. A client sends x = 1 to this node, which is cut off and voted out.
             # 2. The client tries the next owner, which applies it. Later x = 2 is acknowledged.
             # 3. This node returns and owns the slot again. Now the first message arrives, within
             #    its deadline and under an id that this node has never seen. It would undo x = 2.
-            if version < gained[slot]:
-                return _STALE
+            if map_version < gained_in_version[slot]:
+                return _STALE_MAP
+
         return PASS
 
-    def still_serves(self, slots: Sequence[int], version: int, now: float) -> bool:
-        """Return whether this node serves these slots now, and has owned them since ``version``.
+    def still_serves(self, slots: Sequence[int], map_version: int, now: float) -> bool:
+        """Return whether this node serves these slots now, and has owned them since that map.
 
-        A request that was admitted under that tier map version, and then had to wait, may then
-        continue.
+        If so, a request that was admitted under ``map_version`` may continue after a wait.
         """
         is_serving = self.open and now < self._lease.held_until
-        return is_serving and self._check_slots(slots, version) is PASS
+        return is_serving and self._check_slots(slots, map_version) is PASS
 
-    def has_gained(self, slots: Sequence[int], version: int) -> bool:
+    def has_gained(self, slots: Sequence[int], map_version: int) -> bool:
         """Return whether this node gained any of these slots after the map of that version."""
-        gained = self._ownership.gained
-        return any(gained[slot] > version for slot in slots)
+        gained_in_version = self._ownership.gained
+        return any(gained_in_version[slot] > map_version for slot in slots)
 
 
 # --- replies --------------------------------------------------------------------------------------
@@ -520,8 +667,8 @@ class Replies:
     """Sends replies and pushes, each stamped with this node's map version and clock.
 
     Attributes:
-        deferred: The requests whose answers have to wait, by connection and id, with the time since
-            which they do; the oldest first.
+        deferred: By connection and request id, the requests whose answers have to wait, the oldest
+            first. Each has the time at which its wait began.
     """
 
     def __init__(self, view: MapView, outbox: Outbox, background: BackgroundBudget) -> None:
@@ -532,42 +679,67 @@ class Replies:
 
     def defer(self, origin: Origin, now: float) -> None:
         """Note that the answer to a request will be sent later."""
+        # Hot path: every replicated write is deferred, and plain tuples are the fastest records.
         self.deferred.setdefault((origin.identity, origin.rid), (origin, now))
 
-    def holds(self, client: bytes, rid: int) -> bool:
-        """Return whether the answer to this write is deferred."""
+    def is_write_deferred(self, client: bytes, rid: int) -> bool:
+        """Return whether the answer to this client's write is waiting, on any connection."""
         origins = (origin for origin, _ in self.deferred.values())
         return any(origin.rid == rid and origin.client == client for origin in origins)
 
-    def tell_waiting(self, now: float) -> None:
+    def notify_waiting_senders(self, now: float) -> None:
         """Send a sign of life for each request that has waited for RECEIVING_S or longer."""
-        for origin, since in self.deferred.values():
-            if now < since + RECEIVING_S:
-                return
-            origin.waits_until = now + origin.deadline - since
+        for origin, deferred_at in self.deferred.values():
+            if now < deferred_at + RECEIVING_S:
+                return  # the remaining requests are even younger
+
+            # The sender restarts its timeout, and so gets the time that it had when the wait began.
+            origin.waits_until = now + origin.deadline - deferred_at
             self.send_waiting(origin, now)
 
     def send_waiting(self, origin: Origin, now: float) -> None:
         """Tell the sender of a request to restart its timeout."""
-        if origin.identity is not _ITSELF:
-            head = origin.kind, origin.rid, self._view.version, int(now * 1000)
-            self._outbox.append(ToClient(origin.identity, Reply(*head, Status.WAITING, _WAITING)))
+        if origin.identity is _ITSELF:
+            return
+
+        reply = Reply(
+            kind=origin.kind,
+            rid=origin.rid,
+            map_version=self._view.version,
+            clock_ms=int(now * 1000),
+            status=Status.WAITING,
+            fields=_WAITING,
+        )
+        self._outbox.append(ToClient(origin.identity, reply))
 
     def expire(self, now: float) -> None:
-        oldest = now - MAX_DEFERRED_S
-        for name in [*takewhile(lambda name: self.deferred[name][1] < oldest, self.deferred)]:
-            del self.deferred[name]
+        """Stop tracking the requests that have waited for longer than MAX_DEFERRED_S."""
+        cutoff = now - MAX_DEFERRED_S
+        expired_requests = []
+        for connection_and_rid, (_, deferred_at) in self.deferred.items():
+            if deferred_at >= cutoff:
+                break  # the remaining requests are even younger
+            expired_requests.append(connection_and_rid)
+
+        for connection_and_rid in expired_requests:
+            del self.deferred[connection_and_rid]
 
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
+        """Send the reply to a request, or push a message to a subscriber."""
         if self.deferred:
             self.deferred.pop((origin.identity, origin.rid), None)
-        if origin.counted_at:
+        if origin.counted_at:  # the background budget measures the load of clients by this request
             self._background.note_answer(origin.counted_at, len(body), now)
-        version = self._view.version
+
         clock_ms = int(now * 1000)
-        reply = Reply(origin.kind, origin.rid, version, clock_ms, status, fields, body)
+        # Hot path: keyword arguments would be slower.
+        reply = Reply(origin.kind, origin.rid, self._view.version, clock_ms, status, fields, body)
+
         identity = origin.identity
-        self._outbox.append(FromItself(reply) if identity is _ITSELF else ToClient(identity, reply))
+        if identity is _ITSELF:
+            self._outbox.append(FromItself(reply))
+        else:
+            self._outbox.append(ToClient(identity, reply))
 
     def refuse(
         self, origin: Origin, status: Status, text: str, now: float, *, lacks_body: bool = False
@@ -577,4 +749,5 @@ class Replies:
         self.send(origin, status, fields, b"", now)
 
     def whole_map(self) -> MapUpdate:
+        """Return an update that contains the complete map for a client, instead of a change."""
         return MapUpdate(0, self._view.encoded)

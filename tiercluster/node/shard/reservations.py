@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Kind, Request, Status
@@ -33,7 +34,20 @@ MAX_UNUSED_S = 30.0
 MAX_WAITING = 10_000  # requests for room; further ones are told at once to ask again
 POLL_S = 0.005  # between two looks at the reservations, while requests wait for room
 
-_Name = tuple[bytes, int]  # the client's id, and the id of its request for room
+
+class _RoomRequestId(NamedTuple):
+    """Identifies a request for room by its client's id and its own id."""
+
+    client: bytes
+    rid: int
+
+
+class _ArrivedWrite(NamedTuple):
+    """Identifies a write by its connection, its client's id and its own id."""
+
+    identity: bytes
+    client: bytes
+    rid: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,16 +55,16 @@ class _Waiter:
     """A request for room.
 
     Attributes:
-        since: When the client's call began. The oldest call gets room first.
-        until: When the client is told to ask again.
+        call_began_at: When the client's call began. The oldest call gets room first.
+        answer_by: When the client is told to ask again, if it has no room by then.
     """
 
     identity: bytes
     kind: Kind
     application: int
     size_bytes: int
-    since: float
-    until: float
+    call_began_at: float
+    answer_by: float
 
 
 @dataclass(slots=True)
@@ -58,13 +72,13 @@ class _Reservation:
     """The room for one write.
 
     Attributes:
-        write: The connection and the request of the write, once it has arrived.
+        write: The write, once it has arrived.
     """
 
     application: int
     size_bytes: int
     granted_at: float
-    write: tuple[bytes, bytes, int] | None = None
+    write: _ArrivedWrite | None = None
 
 
 class Reservations:
@@ -87,17 +101,18 @@ class Reservations:
         self._limit_bytes = limit_bytes
         self._answer = answer
         self._is_unanswered = is_unanswered
-        self._reserved: dict[_Name, _Reservation] = {}
-        self._reserved_bytes = Counter[int]()  # by application
-        self._arriving_at = 0.0  # when a large body was last seen arriving
-        self._overdue_at = 0.0  # when to look for waiters whose time is up
-        self.waiting: dict[_Name, _Waiter] = {}
+
+        self.waiting: dict[_RoomRequestId, _Waiter] = {}
+        self._reservations: dict[_RoomRequestId, _Reservation] = {}
+        self._bytes_by_application = Counter[int]()  # of all reservations
+        self._last_arrival_at = 0.0  # when a large body was last seen arriving
+        self._next_overdue_check_at = 0.0
 
     def ask(self, identity: bytes, request: Request, now: float) -> None:
-        """Queue a request for room. `tick` answers it."""
+        """Queue a client's request for room. `tick` answers it."""
         assert request.slow is not None
-        name = request.client, request.rid
-        if name in self._reserved:  # a repetition, whose first answer may have been lost
+        request_id = _RoomRequestId(request.client, request.rid)
+        if request_id in self._reservations:  # a repetition, whose first answer may have been lost
             self._answer(identity, request.rid, request.kind, Status.PROCEED)
             return
         if len(self.waiting) >= MAX_WAITING:
@@ -105,58 +120,92 @@ class Reservations:
             return
 
         time_left_s = request.deadline_ms / 1000 - now
-        self.waiting[name] = _Waiter(
+        self.waiting[request_id] = _Waiter(
             identity=identity,
             kind=request.kind,
             application=request.sender.application,
             size_bytes=max(request.slow.asked_bytes, LARGE_BYTES),
-            since=now - request.slow.waited_ms / 1000,
-            until=now + min(time_left_s * WAIT_SHARE, MAX_WAIT_S),
+            call_began_at=now - request.slow.waited_ms / 1000,
+            answer_by=now + min(time_left_s * WAIT_SHARE, MAX_WAIT_S),
         )
 
     def note_arriving(self, now: float) -> None:
         """Record that more of some large body has arrived."""
-        self._arriving_at = now
+        self._last_arrival_at = now
 
     def note_write(self, identity: bytes, request: Request, now: float) -> None:
         """Record that a write has arrived, so that its reservation lasts until it is answered."""
         assert request.slow is not None
-        if reservation := self._reserved.get((request.client, request.slow.room_of)):
-            reservation.write = identity, request.client, request.rid
+        reservation = self._reservations.get(_RoomRequestId(request.client, request.slow.room_of))
+        if reservation is not None:
+            reservation.write = _ArrivedWrite(identity, request.client, request.rid)
             self.note_arriving(now)
 
     def tick(self, now: float) -> None:
         """Give the room that has become free to the oldest calls, and answer overdue requests."""
-        self._release(now)
+        self._release_unneeded(now)
+        self._grant_room(now)
 
-        while self.waiting and (name := self._next_in_line()):
-            waiter = self.waiting.pop(name)
-            self._reserved[name] = _Reservation(waiter.application, waiter.size_bytes, now)
-            self._reserved_bytes[waiter.application] += waiter.size_bytes
-            self._answer(waiter.identity, name[1], waiter.kind, Status.PROCEED)
+        if now >= self._next_overdue_check_at:
+            self._next_overdue_check_at = now + POLL_S
+            self._refuse_overdue(now)
 
-        if now >= self._overdue_at:
-            self._overdue_at = now + POLL_S
-            for name in [name for name, waiter in self.waiting.items() if now >= waiter.until]:
-                waiter = self.waiting.pop(name)
-                self._answer(waiter.identity, name[1], waiter.kind, Status.SHED)
+    def _release_unneeded(self, now: float) -> None:
+        """Free the room of writes that have been answered, or that no longer seem to be coming."""
+        for request_id, reservation in list(self._reservations.items()):
+            if not self._is_needed(reservation, now):
+                del self._reservations[request_id]
+                self._bytes_by_application[reservation.application] -= reservation.size_bytes
 
-    def _release(self, now: float) -> None:
-        for name, reservation in list(self._reserved.items()):
-            if reservation.write is None:
-                quiet_s = now - max(reservation.granted_at, self._arriving_at)
-                is_needed = quiet_s < UNUSED_S and now < reservation.granted_at + MAX_UNUSED_S
-            else:
-                is_needed = self._is_unanswered(*reservation.write)
-            if not is_needed:
-                del self._reserved[name]
-                self._reserved_bytes[reservation.application] -= reservation.size_bytes
+    def _is_needed(self, reservation: _Reservation, now: float) -> bool:
+        """Return whether a reservation's write is being worked on, or may still be on its way."""
+        write = reservation.write
+        if write is not None:
+            return self._is_unanswered(write.identity, write.client, write.rid)
 
-    def _next_in_line(self) -> _Name | None:
+        # The write may be queued behind other large bodies, so any arrival extends its time.
+        quiet_s = now - max(reservation.granted_at, self._last_arrival_at)
+        return quiet_s < UNUSED_S and now < reservation.granted_at + MAX_UNUSED_S
+
+    def _grant_room(self, now: float) -> None:
+        """Reserve room for waiting clients while there is any, and tell them to go ahead."""
+        while self.waiting:
+            request_id = self._next_in_line()
+            if request_id is None:
+                return
+
+            waiter = self.waiting.pop(request_id)
+            self._reservations[request_id] = _Reservation(
+                application=waiter.application, size_bytes=waiter.size_bytes, granted_at=now
+            )
+            self._bytes_by_application[waiter.application] += waiter.size_bytes
+            self._answer(waiter.identity, request_id.rid, waiter.kind, Status.PROCEED)
+
+    def _next_in_line(self) -> _RoomRequestId | None:
         """Return the oldest call whose application may have more room, if there is one."""
-        reserved = self._reserved_bytes
-        if reserved.total() >= self._limit_bytes:
+        bytes_by_application = self._bytes_by_application
+        if bytes_by_application.total() >= self._limit_bytes:
             return None
-        full = {holder for holder in reserved if not may_take(reserved, holder, self._limit_bytes)}
-        names = [name for name, waiter in self.waiting.items() if waiter.application not in full]
-        return min(names, key=lambda name: self.waiting[name].since, default=None)
+
+        applications_at_limit = {
+            application
+            for application in bytes_by_application
+            if not may_take(bytes_by_application, application, self._limit_bytes)
+        }
+        began_at_by_request = {
+            request_id: waiter.call_began_at
+            for request_id, waiter in self.waiting.items()
+            if waiter.application not in applications_at_limit
+        }
+        if not began_at_by_request:
+            return None
+        return min(began_at_by_request, key=lambda request_id: began_at_by_request[request_id])
+
+    def _refuse_overdue(self, now: float) -> None:
+        """Tell the clients that have waited long enough to ask for room again."""
+        overdue_requests = [
+            request_id for request_id, waiter in self.waiting.items() if now >= waiter.answer_by
+        ]
+        for request_id in overdue_requests:
+            waiter = self.waiting.pop(request_id)
+            self._answer(waiter.identity, request_id.rid, waiter.kind, Status.SHED)

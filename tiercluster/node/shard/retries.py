@@ -1,4 +1,4 @@
-"""Whether a write was applied already, so that its retry is not applied again.
+"""Finds out whether a write was applied already, so that its retry is not applied again.
 
 A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
 after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier
@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections import OrderedDict, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import NamedTuple
@@ -55,11 +55,15 @@ LIMIT = 65_536
 # The most keys in the saved responses of each table, which take 8 MB.
 KEYS_LIMIT = 1_000_000
 LONG_S = 10.0  # writes with a later deadline are kept separately
+MAX_EXPIRED_AT_ONCE = 4000  # writes from each table
 MAX_SET_KEYS = 1_000_000  # 16 MB
-RUN_KEYS = 40  # the memory overhead of a run, in keys
+BATCH_OVERHEAD_KEYS = 40  # a `_StoredBatch` takes as much memory as this many keys
 NO_EPOCH = -1  # below every epoch: the key's next owner may not have got the write
 REPLICATED = -1  # in place of an application: the write was sent to another node
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
+NOT_STORED = 0  # in place of a version: no earlier attempt of a SET has stored the key
+
+IdempotencyKey = tuple[bytes, int]  # the client's id and the request's id
 
 
 @dataclass(slots=True)
@@ -67,85 +71,101 @@ class SavedAnswer:
     """The answer to a write, kept for its retry.
 
     Attributes:
-        slot: The slot of a write of a single key; otherwise -1.
+        slot: The slot of a write of a single key; otherwise None.
         epoch: The storage epoch in which the answer was recorded.
     """
 
     status: Status
     fields: Result
-    slot: int = -1
+    slot: int | None = None
     epoch: int = 0
 
 
-_TOO_NEW = SavedAnswer(
+_OWNED_TOO_BRIEFLY = SavedAnswer(
     Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know")
 )
+
+# A write's deadline, answer, time of arrival, number of keys in the answer, and application.
+# Hot path: each write makes two of these, and a plain tuple is much faster than a named one.
 _Write = tuple[float, SavedAnswer | None, float, int, int]
 
 
-class _Writes:
+class _WriteTable:
     """A bounded table of recent writes, in order of arrival.
 
     Attributes:
-        by_idempotency_key: Each write's deadline, answer, arrival, key count and application.
+        writes: The writes, the oldest first.
+        forgotten: How many writes were dropped for lack of room.
         forgotten_until: By application, the last deadline of a write dropped for lack of room.
         forgotten_at: When the last such write had arrived; 0 if there was none.
     """
 
     def __init__(self, limit: int, keys_limit: int) -> None:
-        self.by_idempotency_key: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
         self._limit = limit
         self._keys_limit = keys_limit
-        self._keys = self.forgotten = 0
+        self._key_count = 0  # in all saved answers
+
+        self.writes: OrderedDict[IdempotencyKey, _Write] = OrderedDict()
+        self.forgotten = 0
         self.forgotten_until = defaultdict[int, float](float)
         self.forgotten_at = 0.0
 
     def put(
         self,
-        idempotency_key: tuple[bytes, int],
+        idempotency_key: IdempotencyKey,
         deadline: float,
         answer: SavedAnswer | None,
-        at: float,
+        arrived_at: float,
         application: int,
     ) -> None:
-        """Add or update a write."""
-        by_idempotency_key = self.by_idempotency_key
-        keys = 0
+        """Add or update a write, and forget the oldest writes if the table is then too large."""
+        # The memory that an answer takes depends on the number of keys in it.
+        key_count = 0
         if answer is not None:
             fields = answer.fields
             if type(fields) is Flags:
-                keys = len(fields.found)
-            elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
-                fields = Stored(_compact(fields.versions))
-                answer = SavedAnswer(answer.status, fields, answer.slot, answer.epoch)
-        self._keys += (
-            keys - by_idempotency_key[idempotency_key][3]
-            if idempotency_key in by_idempotency_key
-            else keys
-        )
-        by_idempotency_key[idempotency_key] = deadline, answer, at, keys, application
-        while len(by_idempotency_key) > self._limit or self._keys > self._keys_limit:
-            dropped, _, self.forgotten_at, _, whose = self._drop_oldest()
-            self.forgotten += 1
-            self.forgotten_until[whose] = max(self.forgotten_until[whose], dropped)
+                key_count = len(fields.found)
+            elif type(fields) is Stored:
+                key_count = len(fields.versions)
+                if key_count > 1:
+                    compact_fields = Stored(_compact(fields.versions))
+                    answer = SavedAnswer(answer.status, compact_fields, answer.slot, answer.epoch)
 
-    def expire(self, now: float, most: int) -> None:
-        for _ in range(most):
-            oldest = next(iter(self.by_idempotency_key.values()), None)
-            if oldest is None or oldest[0] >= now:
+        writes = self.writes
+        previous_key_count = 0
+        if idempotency_key in writes:
+            _, _, _, previous_key_count, _ = writes[idempotency_key]
+        self._key_count += key_count - previous_key_count
+        writes[idempotency_key] = deadline, answer, arrived_at, key_count, application
+
+        while len(writes) > self._limit or self._key_count > self._keys_limit:
+            self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        """Drop the oldest write for lack of room, and record that its retry is not recognized."""
+        _, (deadline, _, arrived_at, key_count, application) = self.writes.popitem(last=False)
+        self._key_count -= key_count
+
+        self.forgotten += 1
+        self.forgotten_at = arrived_at
+        self.forgotten_until[application] = max(self.forgotten_until[application], deadline)
+
+    def expire(self, now: float) -> None:
+        """Drop the oldest writes while they are past their deadline, up to a limit for one call."""
+        writes = self.writes
+        for _ in range(min(len(writes), MAX_EXPIRED_AT_ONCE)):
+            deadline, _answer, _arrived_at, key_count, _application = next(iter(writes.values()))
+            if deadline >= now:
                 return
-            self._drop_oldest()
 
-    def _drop_oldest(self) -> _Write:
-        _, write = self.by_idempotency_key.popitem(last=False)
-        self._keys -= write[3]
-        return write
+            writes.popitem(last=False)
+            self._key_count -= key_count
 
 
 def _compact(versions: Sequence[int]) -> Sequence[int]:
     """Return a bulk write's versions as a range (the usual case) or an array, to save memory."""
-    run = range(versions[0], versions[0] + len(versions))
-    return run if versions == tuple(run) else array("q", versions)
+    consecutive = range(versions[0], versions[0] + len(versions))
+    return consecutive if versions == tuple(consecutive) else array("q", versions)
 
 
 class RequestDedup:
@@ -160,16 +180,16 @@ class RequestDedup:
     """
 
     def __init__(self, limit: int = LIMIT, keys_limit: int = KEYS_LIMIT) -> None:
-        self._soon = _Writes(limit, keys_limit)
-        self._late = _Writes(limit, keys_limit)
+        self._short_lived = _WriteTable(limit, keys_limit)
+        self._long_lived = _WriteTable(limit, keys_limit)
 
     def __len__(self) -> int:
-        return len(self._soon.by_idempotency_key) + len(self._late.by_idempotency_key)
+        return len(self._short_lived.writes) + len(self._long_lived.writes)
 
     @property
     def forgotten(self) -> int:
         """How many writes were dropped for lack of room."""
-        return self._soon.forgotten + self._late.forgotten
+        return self._short_lived.forgotten + self._long_lived.forgotten
 
     def begin(
         self,
@@ -181,27 +201,37 @@ class RequestDedup:
         application: int = TRUSTED,
     ) -> None:
         """Record a write, with its answer if that is known; ``deadline`` in monotonic seconds."""
-        writes = self._soon if deadline <= now + LONG_S else self._late
-        writes.put((client, rid), deadline, answer, now, application)
+        table = self._short_lived if deadline <= now + LONG_S else self._long_lived
+        table.put((client, rid), deadline, answer, now, application)
 
     def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
+        """Save the answer to a write that was begun, unless the write has been dropped since."""
         idempotency_key = client, rid
-        writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
-        known = writes.by_idempotency_key.get(idempotency_key)
-        if known is not None:
-            writes.put(idempotency_key, known[0], answer, known[2], known[4])
+        table = (
+            self._short_lived if idempotency_key in self._short_lived.writes else self._long_lived
+        )
+        write = table.writes.get(idempotency_key)
+        if write is not None:
+            deadline, _, arrived_at, _, application = write
+            table.put(idempotency_key, deadline, answer, arrived_at, application)
 
     def knows(self, client: bytes, rid: int) -> bool:
         """Return whether this write was begun, even if it has no answer yet."""
         key = client, rid
-        return key in self._soon.by_idempotency_key or key in self._late.by_idempotency_key
+        return key in self._short_lived.writes or key in self._long_lived.writes
 
     def answer(self, client: bytes, rid: int) -> SavedAnswer | None:
         """Return the answer to this write, or None if it is unknown or not answered yet."""
         idempotency_key = client, rid
-        writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
-        answer = writes.by_idempotency_key.get(idempotency_key, (0.0, None))[1]
+        write = self._short_lived.writes.get(idempotency_key)
+        if write is None:
+            write = self._long_lived.writes.get(idempotency_key)
+        if write is None:
+            return None
+
+        _, answer, _, _, _ = write
         if answer is not None and type(answer.fields) is Stored:
+            # The versions may have been saved in a compact form, and a reply needs a tuple.
             return replace(answer, fields=Stored(tuple(answer.fields.versions)))
         return answer
 
@@ -211,31 +241,39 @@ class RequestDedup:
         Only this application's writes count. Otherwise another could overflow the table once, with
         deadlines a year away, and all retries would be "unknown" for that year.
         """
-        soon = self._soon.forgotten_until
-        late = self._late.forgotten_until
-        return deadline <= max(soon[application], late[application])
+        last_forgotten_deadline = max(
+            self._short_lived.forgotten_until[application],
+            self._long_lived.forgotten_until[application],
+        )
+        return deadline <= last_forgotten_deadline
 
-    def has_forgotten_since(self, began: float) -> bool:
-        """Return whether any write that arrived after ``began`` was dropped for lack of room.
+    def has_forgotten_since(self, first_sent_at: float) -> bool:
+        """Return whether any write that arrived after this time was dropped for lack of room.
 
         For a retry that says when it was first sent, this is more exact than `may_have_forgotten`.
         """
-        return began < max(self._soon.forgotten_at, self._late.forgotten_at)
+        return first_sent_at < max(self._short_lived.forgotten_at, self._long_lived.forgotten_at)
 
-    def expire(self, now: float, most: int = 4000) -> None:
-        """Forget the writes past their deadline, at most ``most`` from each of the two tables."""
-        self._soon.expire(now, most)
-        self._late.expire(now, most)
+    def expire(self, now: float) -> None:
+        """Drop writes that are past their deadline."""
+        self._short_lived.expire(now)
+        self._long_lived.expire(now)
 
 
-class _Run(NamedTuple):
-    """The hashes and versions of keys that one SET has stored, kept to recognize its retry."""
+class _StoredBatch(NamedTuple):
+    """The keys that an attempt of a SET has stored, kept to recognize its retry.
+
+    Attributes:
+        hashes: The built-in hash of each key.
+        versions: The version that each key got.
+        epoch: The storage epoch in which this node learned of the write.
+    """
 
     hashes: Sequence[int]
     versions: Sequence[int]
     epoch: int
-    at: float = 0.0
-    until: float = 0.0
+    recorded_at: float = 0.0
+    expires_at: float = 0.0
 
 
 class Retries:
@@ -247,50 +285,70 @@ class Retries:
 
     def __init__(self, engine: ShardEngine) -> None:
         self._engine = engine
-        self._state = engine.replica_state
+        self._replica_state = engine.replica_state
         self.answers = RequestDedup()
-        self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
-        self._keys = 0
-        self._forgotten = 0  # SETs evicted for lack of room
-        self._forgotten_at = -math.inf  # the time of the newest run evicted for lack of room
+
+        # What each SET has stored, by the id of its first attempt; the oldest first.
+        self._batches: OrderedDict[IdempotencyKey, list[_StoredBatch]] = OrderedDict()
+        self._key_count = 0  # in all batches, with their overhead
+        self._forgotten_sets = 0  # dropped for lack of room
+        self._newest_forgotten_at = -math.inf  # when the newest of those was recorded
 
     @property
     def forgotten(self) -> int:
         """How many writes were forgotten before their deadline."""
-        return self.answers.forgotten + self._forgotten
+        return self.answers.forgotten + self._forgotten_sets
 
     def remember_set(self, stored: SetKeys, epoch: int, now: float) -> None:
+        """Remember which keys a SET has stored. If there is no room, forget the oldest SETs."""
+        # Hot path: a replica does this for every SET, and `map` is faster than a comprehension.
         hashes = array("q", map(hash, stored.keys))
         versions = array("q", stored.versions)
-        run = _Run(hashes, versions, epoch, now, now + stored.left_s)
-        self._runs.setdefault((stored.client, stored.rid), []).append(run)
-        self._keys += len(hashes) + RUN_KEYS
-        while self._keys > MAX_SET_KEYS:
-            self._forgotten += 1
-            self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
+        batch = _StoredBatch(hashes, versions, epoch, now, now + stored.left_s)
+        self._batches.setdefault((stored.client, stored.rid), []).append(batch)
+        self._key_count += len(hashes) + BATCH_OVERHEAD_KEYS
 
-    def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
-        """Remember a SET that was applied here but not acknowledged.
+        while self._key_count > MAX_SET_KEYS:
+            forgotten_batch = self._drop_oldest_set()
+            self._forgotten_sets += 1
+            self._newest_forgotten_at = max(self._newest_forgotten_at, forgotten_batch.recorded_at)
 
-        For each key, ``stayed`` says whether it has kept its owner.
+    def remember_unacknowledged_set(
+        self, stored: SetKeys, has_kept_owner: Sequence[bool], now: float
+    ) -> None:
+        """Remember a SET that was applied here, but whose client was not told so.
+
+        ``has_kept_owner`` says for each key whether it has belonged to this node ever since.
         """
+        # All keys were stored, but the next owner of a key that has moved may not have the write.
         self.remember_set(stored, NO_EPOCH, now)
-        keys = [*compress(stored.keys, stayed)]
-        versions = [*compress(stored.versions, stayed)]
-        self.remember_set(stored._replace(keys=keys, versions=versions), self._state.epoch, now)
+
+        # The keys that have stayed here are sure to have it.
+        stayed = stored._replace(
+            keys=list(compress(stored.keys, has_kept_owner)),
+            versions=list(compress(stored.versions, has_kept_owner)),
+        )
+        self.remember_set(stayed, self._replica_state.epoch, now)
 
     def expire(self, now: float) -> None:
-        before = now - CLOCK_SLACK_S
-        self.answers.expire(before)
-        while self._runs and next(iter(self._runs.values()))[-1].until < before:
-            self._drop_oldest()
+        """Drop the records of writes for which no retry can arrive any more."""
+        cutoff = now - CLOCK_SLACK_S
+        self.answers.expire(cutoff)
 
-    def _drop_oldest(self) -> _Run:
-        _, runs = self._runs.popitem(last=False)
-        self._keys -= sum([len(run.hashes) + RUN_KEYS for run in runs])
-        return runs[-1]
+        while self._batches:
+            batches_of_oldest_set = next(iter(self._batches.values()))
+            if batches_of_oldest_set[-1].expires_at >= cutoff:
+                return
+            self._drop_oldest_set()
 
-    # --- decisions ------------------------------------------------------------------------------
+    def _drop_oldest_set(self) -> _StoredBatch:
+        """Drop all batches of the oldest SET, and return the last of them."""
+        _, batches = self._batches.popitem(last=False)
+        for batch in batches:
+            self._key_count -= len(batch.hashes) + BATCH_OVERHEAD_KEYS
+        return batches[-1]
+
+    # --- decisions --------------------------------------------------------------------------------
 
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
         """Return whether the record of this retry's earlier attempt may have been evicted.
@@ -298,13 +356,18 @@ class Retries:
         If so, this node cannot tell whether the write was applied.
         """
         answers = self.answers
-        may_be_own = answers.may_have_forgotten(deadline, request.sender.application)
-        if not request.prior:  # its earlier attempts were sent to this node
-            return may_be_own
-        may_be_any = (
-            is_set(request) or may_be_own or answers.may_have_forgotten(deadline, REPLICATED)
+        may_have_lost_own_record = answers.may_have_forgotten(deadline, request.sender.application)
+        if not request.prior:  # all earlier attempts were sent to this node
+            return may_have_lost_own_record
+
+        # An earlier attempt went to another owner, which may have replicated the write here.
+        may_have_lost_record = (
+            is_set(request)
+            or may_have_lost_own_record
+            or answers.may_have_forgotten(deadline, REPLICATED)
         )
-        return may_be_any and answers.has_forgotten_since(request.began_ms / 1000)
+        first_sent_at = request.began_ms / 1000
+        return may_have_lost_record and answers.has_forgotten_since(first_sent_at)
 
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float
@@ -314,22 +377,36 @@ class Retries:
         Returns:
             The answer to repeat, an UNKNOWN_OUTCOME, or None if the write is to be applied.
         """
-        known = self.answers.answer(request.client, request.prior)
+        saved_answer = self.answers.answer(request.client, request.prior)
+        if saved_answer is not None and self._can_repeat(saved_answer, request):
+            return saved_answer
+
+        if request.kind in REPEATABLE_WRITES:  # applying these twice does no harm
+            return None
+
+        # A refusal by this process (RETRY) says nothing about other nodes. Any other saved answer
+        # means that the write was here, and that its key has moved since.
+        has_key_moved = saved_answer is not None and saved_answer.status is not Status.RETRY
+        if has_key_moved or self._may_have_missed_attempt(request, slots, now):
+            return _OWNED_TOO_BRIEFLY
+        return None
+
+    def _can_repeat(self, saved_answer: SavedAnswer, retry: Request) -> bool:
+        """Return whether the saved answer to an earlier attempt is a valid answer to its retry."""
         # A saved answer is valid only within its epoch, like an entry:
-        # 1. We are one of two replicas, and get a write that the other lacks. The owner dies.
+        # 1. We are one of two replicas, and get a write that the other misses. The owner dies.
         # 2. The other owns the key, and backfills us with the value before that write.
         # 3. We become the owner, and the retry comes. We remember a write that we no longer have.
-        is_kept = known is not None and (
-            known.slot < 0 or self._state.since[known.slot] <= known.epoch
-        )
-        # A replica rebuilds an answer from the change that it got, which does not name the verb.
-        if known is not None and is_kept and type(known.fields) is request.kind.reply:
-            return known
-        if request.kind in REPEATABLE_WRITES:
-            return None
-        # A refusal by this process says nothing about other nodes. Any other saved answer means
-        # that the write was here, and that its key has moved since.
-        has_moved = known is not None and known.status is not Status.RETRY
+        slot = saved_answer.slot
+        if slot is not None and saved_answer.epoch < self._replica_state.since[slot]:
+            return False
+
+        # A replica rebuilds the answer from the change that it got. The change does not say which
+        # kind of request has caused it, so the answer may be of the wrong type.
+        return type(saved_answer.fields) is retry.kind.reply
+
+    def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
+        """Return whether an earlier owner may have applied this write without this node knowing."""
         # The time of the first attempt, by which a SET is decided, is not always enough here:
         # 1. We are out of sync with the owner, which is removed by force. We become the owner.
         # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
@@ -337,9 +414,17 @@ class Retries:
         #    sent after we became the owner, and never seen here. It would count twice.
         # That time is enough if we were the replica of the only node that could apply the write.
         # Without this exception, every return of a member would fail the INCRs under way.
-        is_sure = self._state.dedup_window.is_sure(slots, request.began_ms / 1000)
-        is_sure |= self._state.began_empty(slots)
-        return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
+        replica_state = self._replica_state
+        first_sent_at = retry.began_ms / 1000
+        if replica_state.dedup_window.is_sure(slots, first_sent_at):
+            return False
+
+        # A slot that began empty here contains only writes that this node has applied itself.
+        if replica_state.began_empty(slots):
+            return False
+
+        # If the slots changed hands long ago, no client is still retrying a write from that time.
+        return replica_state.is_new(slots, now)
 
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float
@@ -347,93 +432,159 @@ class Retries:
         """Find out which keys of a SET that is retried at a new owner were already stored.
 
         Returns:
-            The version that an earlier attempt gave each key, with 0 where the key is yet to be
-            stored. None if that is unknown for any key.
+            The version that an earlier attempt gave each key, with NOT_STORED where the key is yet
+            to be stored. None if that is unknown for any key.
         """
-        first = self.answers.answer(request.client, request.prior)
         assert isinstance(request.fields, Store)
         keys = request.fields.keys
-        began = request.began_ms / 1000
-        runs = self._runs.get((request.client, request.prior), [])
-        if first is not None and isinstance(first.fields, Stored):
-            if len(first.fields.versions) != len(keys):
-                return None
-            runs = [_Run([*map(hash, keys)], first.fields.versions, first.epoch), *runs]
-        seen = _epochs_by_version(runs)
-        done = []
+        batches = self._earlier_batches(request, keys)
+        if batches is None:
+            return None
+
+        writes_by_key_hash = _group_by_key_hash(batches)
+        first_sent_at = request.began_ms / 1000
+        versions = []
         for key, slot in zip(keys, slots, strict=True):
-            version = self._earlier_version(key, slot, seen[hash(key)], began, now)
+            epoch_by_version = writes_by_key_hash[hash(key)]
+            version = self._earlier_version(key, slot, epoch_by_version, first_sent_at, now)
             if version is None:
                 return None
-            seen[hash(key)].pop(version, None)  # a batch may have a key more than once
-            done.append(version)
-        return done
+
+            # A request may name a key more than once, but each version counts only once.
+            epoch_by_version.pop(version, None)
+            versions.append(version)
+
+        return versions
+
+    def _earlier_batches(self, retry: Request, keys: Sequence[bytes]) -> list[_StoredBatch] | None:
+        """Return what the earlier attempts of a retried SET are known to have stored.
+
+        The result is None if the first attempt's saved answer does not fit the retry's keys.
+        """
+        batches = self._batches.get((retry.client, retry.prior), [])
+        first_answer = self.answers.answer(retry.client, retry.prior)
+        if first_answer is None or not isinstance(first_answer.fields, Stored):
+            return batches
+
+        versions = first_answer.fields.versions
+        if len(versions) != len(keys):
+            return None
+
+        first_batch = _StoredBatch([hash(key) for key in keys], versions, first_answer.epoch)
+        return [first_batch, *batches]
 
     def _earlier_version(
-        self, key: bytes, slot: int, epochs: dict[int, int], began: float, now: float
+        self,
+        key: bytes,
+        slot: int,
+        epoch_by_version: dict[int, int],
+        first_sent_at: float,
+        now: float,
     ) -> int | None:
         """Find out whether an earlier attempt of a retried SET has already stored this key.
 
-        The mapping ``epochs`` has the epoch of each version that an earlier attempt gave the key.
+        ``epoch_by_version`` has the versions that earlier attempts are known to have given the key,
+        each with the storage epoch in which this node learned of it.
 
         Returns:
-            The version with which it was stored, 0 to store it now, or None if that is unknown.
+            The version with which it was stored, NOT_STORED to store it now, or None if that is
+            unknown.
         """
-        if not epochs:
-            # A SET is not harmless twice:
+        if not epoch_by_version:
+            # Applying a SET twice is not harmless:
             # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
             # 2. Another client writes x = 2, and is answered. We get the slot, and x = 2 with it.
             # 3. The retry of x = 1 comes. Stored again, it would bring the older value back.
-            return (
-                0 if began > max(self._state.dedup_window.since[slot], self._forgotten_at) else None
-            )
-        kept = [version for version, epoch in epochs.items() if epoch >= self._state.since[slot]]
-        if kept:
-            return min(kept)
+            watching_since = self._replica_state.dedup_window.since[slot]
+            knows_all_writes_since = max(watching_since, self._newest_forgotten_at)
+            return NOT_STORED if first_sent_at > knows_all_writes_since else None
+
+        # A version is valid if this node has kept the slot without a gap since it learned of it.
+        min_epoch = self._replica_state.since[slot]
+        valid_versions = [
+            version for version, epoch in epoch_by_version.items() if epoch >= min_epoch
+        ]
+        if valid_versions:
+            return min(valid_versions)
+
+        return self._earlier_version_by_entry(key, slot, epoch_by_version.keys(), now)
+
+    def _earlier_version_by_entry(
+        self, key: bytes, slot: int, earlier_versions: Collection[int], now: float
+    ) -> int | None:
+        """Tell from a key's current entry whether a SET has survived while its slot was elsewhere.
+
+        Returns:
+            The entry's version if an earlier attempt of the SET has stored it, NOT_STORED if the
+            entry is older than all attempts, or None if a later write may have replaced the SET.
+        """
         entry = self._engine.store.hot_entry(key, slot, now)
         if entry is None:
             return None
-        if entry.version not in epochs:
-            return 0 if entry.version < min(epochs) else None
-        # The entry came back with the slot, so a replica may lack it: replicate it again.
-        self._engine.sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
-        return entry.version
+
+        if entry.version in earlier_versions:
+            # The entry came back with the slot, so a replica may not have it: replicate it again.
+            sender = self._engine.sender
+            sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
+            return entry.version
+
+        return NOT_STORED if entry.version < min(earlier_versions) else None
 
 
-def _epochs_by_version(runs: list[_Run]) -> defaultdict[int, dict[int, int]]:
-    seen: defaultdict[int, dict[int, int]] = defaultdict(dict)
-    for run in runs:
-        for key, version in zip(run.hashes, run.versions, strict=True):
-            if version > 0:
-                seen[key][version] = run.epoch
-    return seen
+def _group_by_key_hash(batches: list[_StoredBatch]) -> defaultdict[int, dict[int, int]]:
+    """Return, by each key's hash, the versions that these batches gave it, with their epochs."""
+    writes_by_key_hash: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    for batch in batches:
+        for key_hash, version in zip(batch.hashes, batch.versions, strict=True):
+            if version > NOT_STORED:
+                writes_by_key_hash[key_hash][version] = batch.epoch
+    return writes_by_key_hash
 
 
 def is_set(request: Request) -> bool:
+    """Return whether a request stores values unconditionally, unlike an ADD or a REPLACE."""
     return isinstance(request.fields, Store) and request.fields.mode == Mode.SET
 
 
-def rest_of(request: Request, done: Sequence[int]) -> Request:
-    """Return a retried SET without the keys that earlier attempts have stored."""
-    asked = request.fields
-    left = [not version for version in done]
-    assert isinstance(asked, Store)
-    ttls = tuple(compress(asked.ttls, left)) or asked.ttls
-    keys = tuple(compress(asked.keys, left))
-    sizes = tuple(compress(asked.sizes, left))
-    flags = bytes(compress(asked.flags, left))
-    fields = replace(asked, keys=keys, sizes=sizes, flags=flags, ttls=ttls)
-    body = b"".join(compress(values_of(request.body, asked.sizes), left))
-    return replace(request, fields=fields, body=body)
+def without_stored_keys(request: Request, earlier_versions: Sequence[int]) -> Request:
+    """Return a retried SET without the keys that earlier attempts have stored.
 
-
-def answer_for_all(rest: Result, done: Sequence[int]) -> Result:
-    """Build the response for all keys of a retried SET of which only some were stored now.
-
-    ``done`` has the version that earlier attempts gave each key, or 0. ``rest`` is the result for
-    the keys with 0.
+    ``earlier_versions`` has the version that an earlier attempt gave each key, or NOT_STORED.
     """
-    if not done or not isinstance(rest, Stored):
-        return rest
-    versions = iter(rest.versions)
-    return Stored(tuple([version or next(versions) for version in done]))
+    fields = request.fields
+    assert isinstance(fields, Store)
+    must_store = [version == NOT_STORED for version in earlier_versions]
+
+    # A request may have a single TTL for all its keys, which must be kept.
+    remaining_ttls = tuple(compress(fields.ttls, must_store))
+    if not remaining_ttls:
+        remaining_ttls = fields.ttls
+
+    remaining_fields = replace(
+        fields,
+        keys=tuple(compress(fields.keys, must_store)),
+        sizes=tuple(compress(fields.sizes, must_store)),
+        flags=bytes(compress(fields.flags, must_store)),
+        ttls=remaining_ttls,
+    )
+    remaining_values = compress(values_of(request.body, fields.sizes), must_store)
+    return replace(request, fields=remaining_fields, body=b"".join(remaining_values))
+
+
+def with_earlier_versions(result: Result, earlier_versions: Sequence[int]) -> Result:
+    """Extend the result of a retried SET to the keys that earlier attempts have stored.
+
+    ``earlier_versions`` has the version that an earlier attempt gave each key, or NOT_STORED.
+    ``result`` covers only the keys with NOT_STORED. Any other kind of result is returned as it is.
+    """
+    if not earlier_versions or not isinstance(result, Stored):
+        return result
+
+    new_versions = iter(result.versions)
+    all_versions = []
+    for version in earlier_versions:
+        if version == NOT_STORED:
+            all_versions.append(next(new_versions))
+        else:
+            all_versions.append(version)
+    return Stored(tuple(all_versions))

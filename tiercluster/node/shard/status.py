@@ -1,4 +1,4 @@
-"""The shard's reports about itself and the map: HELLO, STATUS, EVENTS, and its counters."""
+"""Builds a node's answers to handshakes and to queries for its status or the cluster's events."""
 
 from __future__ import annotations
 
@@ -24,8 +24,6 @@ from tiercluster.node.monitoring.health.view import node_status
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import encode_event
 
-MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
-
 
 class StatusReports:
     """Builds the responses to HELLO, STATUS and EVENTS requests, and keeps the shard's counters."""
@@ -34,14 +32,17 @@ class StatusReports:
         self._settings = settings
         self._process_id = process_id
         self._view = view
-        self._started = now
+        self._started_at = now
+
         self.leader_status = ConsensusReport(
             leader=None, quorum=False, voting=not settings.joins_through, note="starting"
         )
+        self.direct_port = 0  # as on the wire, 0 means that there is none
+
         self.counters: Counter[str] = Counter()
-        if shortage := settings.memory.shortage:
-            self.counters.update(shortage.counters())
-        self.direct_port = 0  # 0: there is none
+        memory_shortage = settings.memory.shortage
+        if memory_shortage:
+            self.counters.update(memory_shortage.counters())
 
     def count(self, name: str) -> None:
         self.counters[name] += 1
@@ -49,7 +50,7 @@ class StatusReports:
     def count_refused(self, status: Status) -> None:
         self.counters[f"refused_{status.name.lower()}"] += 1
 
-    def counted(self, stats: ShardStats) -> ShardStats:
+    def add_counters_to(self, stats: ShardStats) -> ShardStats:
         """Return ``stats`` with the counters of this object added."""
         return replace(stats, counters=(*stats.counters, *sorted(self.counters.items())))
 
@@ -57,14 +58,16 @@ class StatusReports:
         """Respond to a client's handshake (HELLO), or to a query for the cluster's event log."""
         match request.fields:
             case Hello():
-                return Status.OK, self._welcome()
+                return Status.OK, self._build_welcome()
             case EventsQuery(since):
-                events = (e for e in self._view.state.events if e.version > since)
-                return Status.OK, EventList(tuple(map(encode_event, events)))
+                newer_events = [event for event in self._view.state.events if event.version > since]
+                return Status.OK, EventList(tuple(encode_event(event) for event in newer_events))
             case _:
                 return Status.BAD_REQUEST, Refusal(f"no answer to {request.kind.name}")
 
-    def _welcome(self) -> Welcome:
+    def _build_welcome(self) -> Welcome:
+        """Build the answer to a handshake, which identifies this node and carries the tier map."""
+        # A process that is not a member at present has no incarnation, so its own id stands in.
         incarnation = self._view.incarnation or self._process_id
         return Welcome(
             node=self._settings.id,
@@ -77,15 +80,21 @@ class StatusReports:
     def report(
         self, stats: ShardStats, serving: ServingChanged, too_far: Mapping[str, int], now: float
     ) -> Result:
-        """Build this node's full status report, as the response to a STATUS request."""
+        """Build this node's full status report, as the response to a STATUS request.
+
+        ``too_far`` has the round trips, in ms, to members that are too distant for the lease.
+        """
         view = self._view
-        stats = self.counted(stats)
+        stats = self.add_counters_to(stats)
+        status = node_status(self._settings, view.map, self.leader_status, serving, stats)
+
+        # Add what only the shard knows.
         status = replace(
-            node_status(self._settings, view.map, self.leader_status, serving, stats),
+            status,
             too_far=too_far,
             pid=os.getpid(),
             incarnation=self._process_id,
-            uptime_s=round(now - self._started, 3),
+            uptime_s=round(now - self._started_at, 3),
             map_age_s=round(now - view.applied_at, 3),
         )
         return encode_status(status)

@@ -1,10 +1,11 @@
-"""The connections that subscribed to the map: each gets it whole, and then every change."""
+"""Sends the cluster's tier map, and then each change of it, to subscribed clients and members."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import dropwhile
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Request, Status, Subscribe
 from tiercluster.node.access.admitted import Admitted
@@ -21,6 +22,26 @@ KEPT_CHANGES = 1024  # map versions; a node's death adds one per report, from ha
 REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's send queue
 
 
+@dataclass(slots=True)
+class _Subscription:
+    """One connection's subscription.
+
+    Attributes:
+        application: Identifies the subscriber's credential, among which the limit is shared.
+        is_member: The subscriber has asked for replays, as members do. It then gets the complete
+            map and the cluster's events, instead of only the part of the map that clients need.
+    """
+
+    application: int
+    expires_at: float
+    is_member: bool
+
+
+class _EncodedEvent(NamedTuple):
+    map_version: int
+    encoded: bytes
+
+
 class Subscribers:
     """Pushes each new map to the subscribed connections, of clients and of other members.
 
@@ -32,69 +53,93 @@ class Subscribers:
         self._view = view
         self._replies = replies
         self._limit = limit
-        self._until: dict[bytes, float] = {}  # by connection: when its subscription ends
-        self._applications: dict[bytes, int] = {}  # by connection
-        self._counts = Counter[int]()  # by application
-        self._replay_subscribers: set[bytes] = set()  # the connections that also get the events
-        self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
-        self._events: deque[tuple[int, bytes]] = deque(maxlen=MAX_EVENTS)  # version, encoded event
-        self._has_lost_quorum = False
+
+        self._subscriptions: dict[bytes, _Subscription] = {}  # by connection
+        self._count_by_application = Counter[int]()
         self.refused = 0
 
+        # The recent history, for members that have missed some of it.
+        self._recent_changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
+        self._recent_events: deque[_EncodedEvent] = deque(maxlen=MAX_EVENTS)
+        self._has_lost_quorum = False
+
     def subscribe(self, origin: Origin, request: Request, now: float) -> None:
-        """Send the map to this connection, and every change from now on.
+        """Begin or renew a connection's subscription, and answer with the current map.
 
         A member first gets the changes that it has missed, because a node that skips a map may have
-        to drop its replicas. If they are too many, the answer is the newest change, which shows the
-        member that it must ask again.
+        to drop its replicas.
         """
-        args = request.fields
-        assert isinstance(args, Subscribe)
-        missed = self._changes_since(args.version) if args.replay else []
-        for change in missed[:REPLAYED_CHANGES]:
+        subscribe = request.fields
+        assert isinstance(subscribe, Subscribe)
+
+        missed_changes = self._changes_since(subscribe.version) if subscribe.replay else []
+        for change in missed_changes[:REPLAYED_CHANGES]:
             self._push(origin.identity, change, now)
-        self._add(origin.identity, request.sender.application, args.replay, now)
-        if args.digest and args.digest == self._view.map.digest:
-            answer = MapUpdate(self._view.version, b"")
-        elif len(missed) > REPLAYED_CHANGES:
-            answer = missed[-1]
-        elif args.replay:
-            whole = self._view.encoded_in_full
-            answer = MapUpdate(0, whole, events=self._events_since(args.version))
-        else:
-            answer = self._replies.whole_map()
+
+        self._add_or_renew(origin.identity, request.sender.application, subscribe.replay, now)
+
+        answer = self._answer_for(subscribe, missed_changes)
         answer = replace(answer, has_lost_quorum=self._has_lost_quorum)
         self._replies.send(origin, Status.OK, answer, b"", now)
 
+    def _answer_for(self, subscribe: Subscribe, missed_changes: list[MapUpdate]) -> MapUpdate:
+        """Choose the update with which to answer a request for a subscription."""
+        # A subscriber that has the current map gets an empty change.
+        if subscribe.digest and subscribe.digest == self._view.map.digest:
+            return MapUpdate(self._view.version, b"")
+
+        # Not all missed changes fit into one replay. The newest change will not apply to the
+        # member's map, which shows the member that it must ask again.
+        if len(missed_changes) > REPLAYED_CHANGES:
+            return missed_changes[-1]
+
+        # Otherwise the answer is a snapshot, which has 0 as its base version.
+        if subscribe.replay:
+            missed_events = self._events_since(subscribe.version)
+            return MapUpdate(0, self._view.encoded_in_full, events=missed_events)
+        return self._replies.whole_map()
+
     def _events_since(self, version: int) -> tuple[bytes, ...]:
-        return tuple(event for of_version, event in self._events if of_version > version)
+        return tuple(event.encoded for event in self._recent_events if event.map_version > version)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
         """Return the map changes after ``version``; none if the first is no longer kept."""
         if not 0 < version < self._view.version:
             return []
-        missed = list(dropwhile(lambda change: change.base != version, self._changes))
+
+        missed_changes = list(
+            dropwhile(lambda change: change.base != version, self._recent_changes)
+        )
+
         # After a split brain, a map of the competing history may have one of our versions, but none
         # of our changes fits it. Its node would ask again forever, so it must get the whole map.
         may_be_split_brain = version < self._view.map.recovered_in
-        return [] if may_be_split_brain and len(missed) > REPLAYED_CHANGES else missed
+        if may_be_split_brain and len(missed_changes) > REPLAYED_CHANGES:
+            return []
+        return missed_changes
 
     def push_change(self, now: float) -> None:
-        """Send the newest change of the map to all subscribers."""
-        old = self._view.previous
-        tier_map = self._view.map
-        update = _update(old, tier_map.for_clients)
-        for_members = _update(old, tier_map)
-        new = [
-            (e.version, encode_event(e)) for e in self._view.state.events if e.version > old.version
+        """Send the newest change of the map to all subscribers, and keep it for later replays."""
+        old_map = self._view.previous
+        new_map = self._view.map
+
+        new_events = [
+            _EncodedEvent(event.version, encode_event(event))
+            for event in self._view.state.events
+            if event.version > old_map.version
         ]
-        self._events += new
-        with_events = replace(for_members, events=tuple(event for _, event in new))
-        self._changes.append(with_events)
-        for identity in self._until:
-            self._push(
-                identity, with_events if identity in self._replay_subscribers else update, now
-            )
+        self._recent_events.extend(new_events)
+
+        # Members get the complete map and the events. Clients get only what they need for routing.
+        client_update = _encode_update(old_map, new_map.for_clients)
+        member_update = replace(
+            _encode_update(old_map, new_map), events=tuple(event.encoded for event in new_events)
+        )
+        self._recent_changes.append(member_update)
+
+        for identity, subscription in self._subscriptions.items():
+            update = member_update if subscription.is_member else client_update
+            self._push(identity, update, now)
 
     def push_quorum(self, is_lost: bool, now: float) -> None:
         """Tell the clients when this node loses or regains its quorum.
@@ -104,42 +149,58 @@ class Subscribers:
         if is_lost == self._has_lost_quorum:
             return
         self._has_lost_quorum = is_lost
+
         update = replace(self._replies.whole_map(), has_lost_quorum=is_lost)
-        for identity in self._until:
-            if identity not in self._replay_subscribers:
+        for identity, subscription in self._subscriptions.items():
+            if not subscription.is_member:
                 self._push(identity, update, now)
 
     def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
+        """Send an update that answers no request, and so has the request id 0."""
         self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)
 
-    def _add(self, identity: bytes, application: int, wants_replay: bool, now: float) -> None:
-        if identity not in self._until:
-            if not may_take(self._counts, application, self._limit):
-                self.refused += 1
-                return
-            self._applications[identity] = application
-            self._counts[application] += 1
-        self._until[identity] = now + EXPIRY_S
-        if wants_replay:
-            self._replay_subscribers.add(identity)
+    def _add_or_renew(self, identity: bytes, application: int, is_member: bool, now: float) -> None:
+        """Renew a connection's subscription, or add one if its application's share allows that."""
+        expires_at = now + EXPIRY_S
+        subscription = self._subscriptions.get(identity)
+        if subscription is not None:
+            subscription.expires_at = expires_at
+            if is_member:
+                subscription.is_member = True
+            return
+
+        if not may_take(self._count_by_application, application, self._limit):
+            self.refused += 1
+            return
+
+        self._subscriptions[identity] = _Subscription(application, expires_at, is_member)
+        self._count_by_application[application] += 1
 
     def keep_only(self, admitted: Admitted) -> None:
         """End the subscriptions of revoked applications."""
-        for identity, application in list(self._applications.items()):
-            if not admitted.knows(application):
+        for identity, subscription in list(self._subscriptions.items()):
+            if not admitted.knows(subscription.application):
                 self.drop(identity)
 
     def drop(self, identity: bytes) -> None:
-        if self._until.pop(identity, None) is not None:
-            self._counts[self._applications.pop(identity)] -= 1
-        self._replay_subscribers.discard(identity)
+        """End a connection's subscription, if it has one."""
+        subscription = self._subscriptions.pop(identity, None)
+        if subscription is not None:
+            self._count_by_application[subscription.application] -= 1
 
     def expire(self, now: float) -> None:
-        gone = [identity for identity, until in self._until.items() if until < now]
-        for identity in gone:
+        """End the subscriptions that were not renewed in time."""
+        expired_connections = [
+            identity
+            for identity, subscription in self._subscriptions.items()
+            if subscription.expires_at < now
+        ]
+        for identity in expired_connections:
             self.drop(identity)
 
 
-def _update(old: TierMap, new: TierMap) -> MapUpdate:
+def _encode_update(old: TierMap, new: TierMap) -> MapUpdate:
     """Encode the difference between two maps, or the whole new map if ``old`` has version 0."""
-    return MapUpdate(old.version, encode_delta(diff(old, new)) if old.version else encode_map(new))
+    if old.version == 0:
+        return MapUpdate(0, encode_map(new))
+    return MapUpdate(old.version, encode_delta(diff(old, new)))

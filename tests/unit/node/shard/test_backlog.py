@@ -32,19 +32,19 @@ def backlog_of(served: list[int], clogged: Container[bytes] = ()) -> Backlog:
 
 def test_small_requests_and_those_of_members_never_wait() -> None:
     for request in (get(1, BULK_KEYS), store(2, BULK_BYTES), get(3, kind=Kind.REPLICA_GET)):
-        assert not backlog_of([]).takes(b"a", request)
+        assert not backlog_of([]).queue_if_bulk(b"a", request)
 
 
 def test_bulk_requests_are_served_in_order_a_few_in_a_turn_and_once_for_a_connection() -> None:
     served: list[int] = []
     waiting = backlog_of(served)
     for identity, rid in ((b"a", 1), (b"a", 2), (b"a", 1), (b"a", 3), (b"b", 1)):
-        assert waiting.takes(identity, get(rid))
+        assert waiting.queue_if_bulk(identity, get(rid))
     waiting.serve_some()
     assert served == [1, 2]
     waiting.serve_some()
     assert served == [1, 2, 3, 1]
-    assert not waiting.waiting
+    assert not waiting.bulk_requests
 
 
 def test_above_the_limit_a_bulk_request_is_not_deferred(
@@ -54,23 +54,23 @@ def test_above_the_limit_a_bulk_request_is_not_deferred(
     monkeypatch.setattr(memory_budget, "MAX_BACKLOG_BYTES", 5 * BULK_BYTES)
     served: list[int] = []
     waiting = backlog_of(served)
-    taken = [waiting.takes(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
+    taken = [waiting.queue_if_bulk(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
     assert (taken, served) == ([True, True, False, True], [])
 
 
 def test_reads_wait_while_their_connection_is_clogged() -> None:
     served, clogged = list[int](), {b"a"}
     waiting = backlog_of(served, clogged)
-    assert waiting.holds(b"a", get(1, 1))
-    assert waiting.takes(b"a", get(2))
-    assert not waiting.holds(b"a", store(3, 1))
-    assert not waiting.holds(b"b", get(4, 1))
+    assert waiting.hold_if_clogged(b"a", get(1, 1))
+    assert waiting.queue_if_bulk(b"a", get(2))
+    assert not waiting.hold_if_clogged(b"a", store(3, 1))
+    assert not waiting.hold_if_clogged(b"b", get(4, 1))
     waiting.serve_some()
     assert served == []
     clogged.clear()
     waiting.serve_some()
     assert served == [1, 2]
-    assert not waiting.held
+    assert not waiting.held_reads
 
 
 def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
@@ -79,5 +79,5 @@ def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
     monkeypatch.setattr(memory_budget, "MAX_DELAYED_READ_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})
-    assert all(waiting.holds(b"a", get(rid, 1)) for rid in (1, 2, 3))
+    assert all(waiting.hold_if_clogged(b"a", get(rid, 1)) for rid in (1, 2, 3))
     assert served == [-2, -3]

@@ -70,7 +70,7 @@ def test_the_timers_that_are_due_after_a_long_turn_run_in_the_next() -> None:
     world.flush()
     world.now += 1
     for is_long in (True, False):
-        assert world.core.due <= world.now
+        assert world.core.next_turn_at <= world.now
         with mock.patch.object(world, "send_peer") as send:
             world.step(TurnEnded(False, is_long))
         pinged.append(send.called)

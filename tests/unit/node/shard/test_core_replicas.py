@@ -161,13 +161,13 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
         replica_state.backfilled(owner, tuple(slots))
     world.now += heartbeat_s
     world.step(TurnEnded(False))
-    assert world.core.due == pytest.approx(world.now + heartbeat_s)
+    assert world.core.next_turn_at == pytest.approx(world.now + heartbeat_s)
     world.begin(1, put(key_of("n1", "n2")), b"v")
     world.step(TurnEnded(False))
-    assert world.core.due == pytest.approx(world.now + TICK_S)
+    assert world.core.next_turn_at == pytest.approx(world.now + TICK_S)
     world.confirm()
     world.step(TurnEnded(True))
-    assert world.core.due == pytest.approx(world.now + heartbeat_s)
+    assert world.core.next_turn_at == pytest.approx(world.now + heartbeat_s)
 
 
 def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:

@@ -68,7 +68,7 @@ def test_a_held_write_is_also_answered_on_the_connection_of_its_retry() -> None:
     assert (b"by another", 1) not in world.replies
     world.confirm()
     assert world.replies[b"by another", 1].fields == world.replies[b"me", 1].fields
-    assert not world.core._requests._again  # noqa: SLF001 - only memory shows it
+    assert not world.core._requests._waiting_duplicates  # noqa: SLF001 - only in memory
 
 
 def test_a_prefix_delete_that_was_answered_as_moved_succeeds_when_retried() -> None:

@@ -54,7 +54,7 @@ class World:
         self.requests: deque[Request] = deque()
         self.chores = 0
         self.clogged = False
-        self.core = Mock(due=math.inf, has_work=False, view=MapView("n1", "t"))
+        self.core = Mock(next_turn_at=math.inf, has_work=False, view=MapView("n1", "t"))
         self.unread = UnreadAnswers({}, Mock())
         self.loop = ShardLoop(
             self.core, self._step, self, self.unread, lambda: self.now, lambda: 0.0
@@ -162,7 +162,7 @@ def test_a_ping_does_not_wait_for_all_the_bulk_requests_before_it(world: World) 
 
 
 def test_long_requests_and_due_timers_take_turns(world: World) -> None:
-    world.step_s, world.core.due = 2 * TURN_S, 0.0
+    world.step_s, world.core.next_turn_at = 2 * TURN_S, 0.0
     world.requests += [request(Kind.GET, BULK, rid) for rid in (1, 2)]
     turns = [(Requested in world.turn(), world.events[-1]) for _ in range(3)]
     long, short = (True, TurnEnded(False, is_long=True)), (False, TurnEnded(False))

@@ -25,10 +25,10 @@ def test_a_round_that_nobody_waits_for_is_given_up_and_a_later_request_begins_an
     node.fail(Tier.COLD)
     cursor = poll(node)
     assert poll(node, cursor) == cursor > 0
-    assert node.core.engine.works_from < inf
+    assert node.core.engine.work_due_at < inf
     node.now += ABANDONED_S
     node.wait(0.3)
-    assert node.core.engine.works_from == inf
+    assert node.core.engine.work_due_at == inf
     node.recover(Tier.COLD)
     assert [poll(node, cursor), poll(node, cursor)] == [cursor, 0]
 
