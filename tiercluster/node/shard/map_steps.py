@@ -124,9 +124,10 @@ class MapSteps:
             # After the change logs, which choose the hidden entries that are restored instead.
             self.discard_unchecked_entries,
             self.restart_copying,
-            # These three do not depend on each other. The quotas need the store's new slots, and
-            # the reconciler needs the new holders and the rule for second copies.
+            # The jobs that sent these requests react at once, and by now they see the new holders.
             self.fail_requests_to_departed_peers,
+            # These two do not depend on each other. The quotas need the store's new slots, and the
+            # reconciler needs the new holders and the rule for second copies.
             self.update_quotas,
             self.update_reconciler,
             # After `restart_copying`, which finds the slots whose new owners must be told.

@@ -14,7 +14,7 @@ from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.common.messages import UseMap
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.ledger.suspended import Baseline, Changes
+from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.slot_states import LEGAL_STATES, check_slot_states, status_of_slot
 
 SLOT = 7
@@ -58,7 +58,7 @@ def test_the_validation_state_follows_a_suspension(store: EntryStore) -> None:
     store.ledger_index.set_open(is_open=True)
     store.suspend({SLOT: Baseline(1)}, {})
     assert status_of_slot(store, SLOT).validation == "suspended"
-    store.ledger_index.judge_suspended(SLOT, Changes(), are_needed=True)
+    store.ledger_index.judge_suspended(SLOT, ChangedKeys(), are_needed=True)
     assert status_of_slot(store, SLOT).validation == "restoring"
     store.end_checks([SLOT])
     assert status_of_slot(store, SLOT).validation == "restoring_after_backfill"
