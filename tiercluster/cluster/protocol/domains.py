@@ -162,16 +162,17 @@ class Domains:
         zones = [self._zone_weights[zone] for zone in crowded.zones]
         return fsum(zones + [self._host_weights[host] for host in crowded.hosts])
 
-    def needed(self, first: Sequence[str], copies: int) -> int:
-        """Return how many of a slot's preferred nodes, ``first``, must store its keys.
+    def needed(self, candidates: Sequence[str], copies: int) -> int:
+        """Return how many of a slot's ``candidates``, in order of preference, must store its keys.
 
         The holders must span ``copies`` zones and ``copies`` hosts, or as many as occur among the
-        nodes in ``first``.
+        candidates.
         """
-        # The nodes in between cannot be left out:
-        # 1. Of the list a1 b1 a2 b2, b1 is out. Only a1 and b2 would hold the slot.
-        # 2. a1 dies. The owner is the first that serves: a2, which has nothing.
-        nodes = [self._index[node] for node in first]
+        # No candidate may be skipped to reach another domain. With two hosts, a and b:
+        # 1. The list is a1 b1 a2 b2, and b1 is down. Suppose that only a1 and b2 hold the slot.
+        # 2. a1 dies. The new owner is the first node that serves: a2, which has no entries.
+        nodes = [self._index[node] for node in candidates]
+
         needed_count = copies
         for domain_of in (self._zones, self._hosts):
             domains = [domain_of[node] for node in nodes]

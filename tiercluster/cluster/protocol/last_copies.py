@@ -96,13 +96,15 @@ def kept_by_stopped(members: Sequence[Member]) -> str:
 
     It names the nodes and tells the operator what to do. It is empty if there are none.
     """
-    keeping = [member for member in members if member.has_found_no_room]
-    if not keeping:
+    stopped = [member for member in members if member.has_found_no_room]
+    if not stopped:
         return ""
+
+    names = listed([member.id for member in stopped])
     return (
-        f"{listed([m.id for m in keeping])} stopped with the last copy of costly or much-read "
+        f"{names} stopped with the last copy of costly or much-read "
         "values, which the others had no room for: add a node, or increase --cold, then start "
-        f"{keeping[0].first_member} and drain it"
+        f"{stopped[0].first_member} and drain it"
     )
 
 

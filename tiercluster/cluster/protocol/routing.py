@@ -639,14 +639,14 @@ def _explain_skipped(
     tier_map: TierMap, preference: tuple[str, ...], member: Member
 ) -> dict[str, str]:
     """Return why each node preferred to ``member``, and each unused tier of it, is passed over."""
-    nodes = preference[: preference.index(member.id)]
-    skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
+    preferred_nodes = preference[: preference.index(member.id)]
+    skipped = {node: _why_not_owner(tier_map, node) for node in preferred_nodes}
+
     open_tiers = _open_tiers(member)
     for record in member.tiers:
         if record.tier not in open_tiers:
-            skipped[str(TierRef(member.id, record.tier))] = _describe_state(
-                record.state, record.reason
-            )
+            tier_name = str(TierRef(member.id, record.tier))
+            skipped[tier_name] = _describe_state(record.state, record.reason)
     return skipped
 
 

@@ -44,6 +44,7 @@ class Usage:
     denied: Unsigned = 0  # requests that lacked the right to the namespace
 
     def __add__(self, other: Usage) -> Usage:
+        """Combine two sets of figures: add up the counts, and keep the larger of each maximum."""
         return Usage(
             namespace=self.namespace,
             entries=self.entries + other.entries,

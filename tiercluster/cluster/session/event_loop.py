@@ -326,10 +326,12 @@ class Loops:
         self.keys = keys
         self.is_closed = False
         self._retired = Counts()
-        self._overflow = Pool(seeds, keys, speeds=speeds)  # only its shared session is used
-        self._current: LoopSession | None = None  # the one used last
+
+        # Serves the loops that have no session of their own. Only its shared session is used.
+        self._overflow = Pool(seeds, keys, speeds=speeds)
+        self._current: LoopSession | None = None  # the session that was used last
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
-        self._inherited: list[LoopSession] = []
+        self._inherited: list[LoopSession] = []  # the parent's sessions, after a fork
         self._file_threads: dict[tuple[int, int], ThreadPoolExecutor] = {}  # by process
 
     def call(self, operation: Operation, timeout: float) -> Awaitable[None]:

@@ -433,12 +433,12 @@ class Members:
     # --- the map --------------------------------------------------------------------------------
 
     def send(self, link: Link, kind: Kind, fields: Fields) -> int:
-        """Send a request without a deadline, over ZeroMQ. Returns its id; 0 if it was not sent."""
+        """Send a request without a deadline over ZeroMQ, and return its id, or 0 if that fails."""
         self.last_rid += 1
         request = Request(
-            kind,
-            self.last_rid,
-            self.feed.version,
+            kind=kind,
+            rid=self.last_rid,
+            map_version=self.feed.version,
             deadline_ms=0,
             client=self._client,
             retry=False,

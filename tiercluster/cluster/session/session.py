@@ -112,6 +112,7 @@ class Pool:
         self.keys = keys
         self.is_closed = False
         self._retired = Counts()
+
         self._state = _ProcessSessions()
         # After a fork this also holds the parent's state: the child must neither touch it nor let
         # it be collected.
@@ -1171,18 +1172,19 @@ def _prepare_new_request(
 def _prepare_resend(
     attempt: Attempt, subcall: Subcall, node: str, link: Link, size_bytes: int
 ) -> Sent:
-    """Return the id and the deadline with which to resend a request, as a `Sent` record.
+    """Choose the deadline with which to resend a request under its original id.
 
-    The deadline follows the call's, but never past the time at which the node forgets the request's
-    id. A later resend could be applied a second time.
+    If the call's deadline was extended, so is the request's, but never past the time at which the
+    node forgets the id. After that time, the node could apply the request a second time.
     """
-    # That limit stays, even if our estimate of the node's clock has changed:
+    # The limit holds even if our estimate of the node's clock has changed since the first send:
     # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
     # 2. We send an INCR, whose deadline is therefore two seconds early.
     # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
     # 4. We repeat it. With the true deadline it would be in time, and be counted again.
     wanted_extension_ms = max(link.stamp(attempt.deadline) - subcall.stamp, 0)
     extension_ms = min(wanted_extension_ms, subcall.kept_ms)
+
     return Sent(
         node=node,
         rid=subcall.rid,
