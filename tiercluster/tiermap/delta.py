@@ -1,4 +1,4 @@
-"""The difference between two maps, so that subscribers need not receive every member again."""
+"""Computes and applies the difference between two tier maps, so that updates stay small."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ class MapDelta:
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
     """Compute the delta between any two maps, such that ``patch(old, diff(old, new)) == new``."""
-    before = {member.id: member for member in old.members}
-    after = {member.id for member in new.members}
+    changed_members = tuple(member for member in new.members if old.member(member.id) != member)
+    dropped_ids = tuple(member.id for member in old.members if new.member(member.id) is None)
     return MapDelta(
         base_version=old.version,
         base_digest=old.digest,
-        changed=tuple(m for m in new.members if before.get(m.id) != m),
-        gone=tuple(m.id for m in old.members if m.id not in after),
-        **_all_but_members(new),
+        changed=changed_members,
+        gone=dropped_ids,
+        **_fields_except_members(new),
     )
 
 
@@ -83,17 +83,22 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
     Raises:
         ValueError: The delta was computed from a map other than ``old``.
     """
-    if (old.version, old.digest) != (delta.base_version, delta.base_digest):
+    if old.version != delta.base_version or old.digest != delta.base_digest:
         raise ValueError(
             f"delta from version {delta.base_version} ({delta.base_digest[:8]}) "
             f"does not fit version {old.version} ({old.digest[:8]})"
         )
-    members = {member.id: member for member in old.members}
-    members.update((member.id, member) for member in delta.changed)
+
+    members_by_id = {member.id: member for member in old.members}
+    for member in delta.changed:
+        members_by_id[member.id] = member
     for node in delta.gone:
-        members.pop(node, None)
-    return TierMap(members=tuple(members[n] for n in sorted(members)), **_all_but_members(delta))
+        members_by_id.pop(node, None)
+
+    members = tuple(members_by_id[node] for node in sorted(members_by_id))
+    return TierMap(members=members, **_fields_except_members(delta))
 
 
-def _all_but_members(source: TierMap | MapDelta) -> dict[str, Any]:
+def _fields_except_members(source: TierMap | MapDelta) -> dict[str, Any]:
+    """Return the fields that a map and a delta have in common, by name."""
     return {f.name: getattr(source, f.name) for f in fields(TierMap) if f.name != "members"}

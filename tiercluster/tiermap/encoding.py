@@ -79,10 +79,13 @@ def event_to_json(event: Event) -> dict[str, object]:
 def build_frame(kind: str, value: object, max_bytes: int) -> bytes:
     """Serialize a dataclass as a CBOR array of the format version, ``kind``, and its fields.
 
-    The decoder's checks run here too, so that nothing unreadable enters the consensus log.
+    Raises:
+        ValueError: A field is outside its limits, or the frame exceeds ``max_bytes``.
     """
     fields = to_plain(value)
-    from_plain(type(value), fields)  # for its checks
+    # Run the decoder's checks, so that nothing unreadable enters the consensus log.
+    from_plain(type(value), fields)
+
     frame = dumps([VERSION, kind, *fields])
     if len(frame) > max_bytes:
         raise ValueError(f"{kind} of {len(frame)} bytes; the limit is {max_bytes}")
@@ -100,9 +103,13 @@ def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
 def parse_frame(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:
     """Check a frame's size and format version, and return its kind and its unchecked fields."""
     match loads(frame, max_bytes):
+        # `int(version)` would also match True and False.
         case [version, str(kind), *fields] if type(version) is int:
             if version != VERSION:
-                older = "this reader" if version > VERSION else "its writer"
-                raise ValueError(f"tier map format {version}, not {VERSION}: upgrade {older}")
+                outdated_side = "this reader" if version > VERSION else "its writer"
+                raise ValueError(
+                    f"tier map format {version}, not {VERSION}: upgrade {outdated_side}"
+                )
             return kind, fields
-    raise ValueError("not a frame of the tier map")
+        case _:
+            raise ValueError("not a frame of the tier map")

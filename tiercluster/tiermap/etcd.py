@@ -1,4 +1,4 @@
-"""The map on an etcd that a site already runs, in place of the embedded Raft.
+"""Keeps the tier map in an existing etcd cluster, as a snapshot and a log of commands.
 
 etcd holds a snapshot, and the log of the commands since then:
 
@@ -22,7 +22,7 @@ import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.tiermap import (
     MAX_STATE_BYTES,
@@ -89,15 +89,17 @@ class MapLog:
     """One node's access to the log of tier map commands in etcd, and the resulting state."""
 
     def __init__(self, name: str, node: str, call: Call) -> None:
-        self._state_key = f"{name}/state"
-        self._log = f"{name}/log/"
-        self._own = f"{self._log}{node}/"
         self._call = call
+        self._state_key = f"{name}/state"
+        self._log_prefix = f"{name}/log/"
+        self._own_prefix = f"{self._log_prefix}{node}/"  # of the entries that this node appends
+
         self.state = MapState()
-        self._revision = 0  # all entries up to here are applied
-        self._snapshot_at = 0
-        self._base = MapState()  # the snapshot
-        self._entries: list[EtcdEntry] = []  # since the snapshot
+        self._revision = 0  # All entries up to this etcd revision have been applied.
+
+        self._snapshot_state = MapState()
+        self._snapshot_at = 0  # the revision that wrote the snapshot; 0 if there is none
+        self._entries: list[EtcdEntry] = []  # the entries since the snapshot
 
     def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
         """Add encoded commands to the log.
@@ -105,8 +107,8 @@ class MapLog:
         Raises:
             EtcdError: The request failed. The commands may or may not have been added.
         """
-        value = b"\n".join(map(b64encode, frames))
-        self._call("/v3/kv/put", _pair(self._own + entry_id, value))
+        value = b"\n".join(b64encode(frame) for frame in frames)
+        self._call("/v3/kv/put", _put_request(self._own_prefix + entry_id, value))
 
     def read(self) -> list[MapState]:
         """Fetch and apply new log entries, including all that were appended before this call.
@@ -117,30 +119,33 @@ class MapLog:
         Raises:
             EtcdError: The request failed, or etcd holds a different history than this node.
         """
-        found = self._fetch(since=self._revision + 1)
-        if (
-            found.snapshot_at != self._snapshot_at
-            or not found.snapshot_at
-            or found.revision < self._revision
-        ):
+        content = self._fetch(since=self._revision + 1)
+
+        has_same_snapshot = bool(content.snapshot_at) and content.snapshot_at == self._snapshot_at
+        has_etcd_gone_back = content.revision < self._revision
+        if not has_same_snapshot or has_etcd_gone_back:
             return self._read_all()
-        self._revision = found.revision
-        return self._apply(found.entries)
+
+        self._revision = content.revision
+        return self._apply(content.entries)
 
     def compact(self) -> None:
-        """Fold the older half of a long log into the snapshot.
-
-        Only the author of the newest entry does this, so that nodes do not race.
-        """
-        if len(self._entries) < MAX_ENTRIES or not self._entries[-1].key.startswith(self._own):
+        """Fold the older half of a long log into the snapshot."""
+        if len(self._entries) < MAX_ENTRIES:
             return
-        old = self._entries[: MAX_ENTRIES // 2]
-        rest = self._entries[MAX_ENTRIES // 2 :]
-        base = _states(self._base, old)[-1]
-        if snapshot_at := self._write_snapshot(base, old):
-            self._base = base
-            self._entries = rest
-            self._snapshot_at = snapshot_at
+        # Only the author of the newest entry does this, so that nodes do not race.
+        if not self._entries[-1].key.startswith(self._own_prefix):
+            return
+
+        older_entries = self._entries[: MAX_ENTRIES // 2]
+        newer_entries = self._entries[MAX_ENTRIES // 2 :]
+        snapshot_state = _replay(self._snapshot_state, older_entries)[-1]
+
+        revision = self._write_snapshot(snapshot_state, older_entries)
+        if revision is not None:
+            self._snapshot_state = snapshot_state
+            self._entries = newer_entries
+            self._snapshot_at = revision
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -149,66 +154,92 @@ class MapLog:
 
         This happens on the first read, and whenever the snapshot has changed.
         """
-        found = self._fetch(since=0)
-        if not found.snapshot_at and not self._snapshot_at:
-            self._write_snapshot(MapState(), [])  # if several nodes start at once, one succeeds
-            found = self._fetch(since=0)
-        known = self.state.map
-        base = _unpacked(found.snapshot) if found.snapshot_at else MapState()
-        states = [base, *_states(base, found.entries)]
-        newer = [s for s in states if s.map.version > known.version]
-        same = {s.map.digest for s in states if s.map.version == known.version}
-        if not found.snapshot_at or not (newer or same) or same - {known.digest}:
+        content = self._fetch(since=0)
+        is_new_cluster = not content.snapshot_at and not self._snapshot_at
+        if is_new_cluster:
+            self._write_snapshot(MapState(), [])  # If several nodes start at once, one succeeds.
+            content = self._fetch(since=0)
+        if not content.snapshot_at:
             raise EtcdError(OTHER_HISTORY)
-        self._revision = found.revision
-        self._snapshot_at = found.snapshot_at
-        self._base = base
-        self._entries = list(found.entries)
+
+        snapshot_state = _decode_snapshot(content.snapshot)
+        states = [snapshot_state, *_replay(snapshot_state, content.entries)]
+        self._check_same_history(states)
+        new_states = [state for state in states if state.map.version > self.state.map.version]
+
+        self._revision = content.revision
+        self._snapshot_at = content.snapshot_at
+        self._snapshot_state = snapshot_state
+        self._entries = list(content.entries)
         self.state = states[-1]
-        return _last_of_each_version(newer or states[-1:])
+        return _last_of_each_version(new_states) if new_states else [self.state]
+
+    def _check_same_history(self, states: list[MapState]) -> None:
+        """Raise EtcdError if the states in etcd are all older than our map, or contradict it."""
+        our_map = self.state.map
+        maps = [state.map for state in states]
+
+        is_etcd_behind = all(other.version < our_map.version for other in maps)
+        has_diverged = any(
+            other.version == our_map.version and other.digest != our_map.digest for other in maps
+        )
+        if is_etcd_behind or has_diverged:
+            raise EtcdError(OTHER_HISTORY)
 
     def _apply(self, entries: tuple[EtcdEntry, ...]) -> list[MapState]:
+        """Apply new log entries to our state, and return one state for each version."""
         self._entries += entries
-        states = _states(self.state, entries)
-        self.state = states[-1] if states else self.state
+        states = _replay(self.state, entries)
+        if states:
+            self.state = states[-1]
         return _last_of_each_version(states)
 
     def _fetch(self, since: int) -> Content:
         """Read the command log in etcd from revision ``since``; 0 also reads the snapshot."""
-        state = {"key": b64(self._state_key), "keys_only": since > 0}
-        log = {
-            "key": b64(self._log),
-            "range_end": b64(range_end(self._log)),
+        snapshot_query = {"key": b64(self._state_key), "keys_only": since > 0}
+        log_query = {
+            "key": b64(self._log_prefix),
+            "range_end": b64(range_end(self._log_prefix)),
             "min_create_revision": str(since),
         }
-        answer = self._call(
-            "/v3/kv/txn", {"success": [{"request_range": state}, {"request_range": log}]}
-        )
+        # One transaction reads both at the same revision.
+        transaction = {"success": [{"request_range": snapshot_query}, {"request_range": log_query}]}
+        response = self._call("/v3/kv/txn", transaction)
+
         try:
-            return _content(answer)
+            return _parse_content(response)
         except (ValueError, LookupError, TypeError) as error:
             raise EtcdError(f"etcd has something other than a map there: {error!r}") from error
 
     # --- the snapshot ---------------------------------------------------------------------------
 
-    def _write_snapshot(self, state: MapState, old: list[EtcdEntry]) -> int:
+    def _write_snapshot(self, state: MapState, covered_entries: list[EtcdEntry]) -> int | None:
         """Replace the snapshot, and delete the log entries that the new snapshot covers.
 
         Returns:
-            The new snapshot's revision, or 0 if another node replaced the snapshot first.
+            The new snapshot's revision, or None if another node replaced the snapshot first.
         """
-        unchanged = {
+        snapshot_is_unchanged = {
             "key": b64(self._state_key),
             "target": "MOD",
             "result": "EQUAL",
             "mod_revision": str(self._snapshot_at),
         }
-        put = _pair(self._state_key, zlib.compress(encode_state(state)))
-        deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in old]
-        answer = self._call(
-            "/v3/kv/txn", {"compare": [unchanged], "success": [{"request_put": put}, *deletes]}
-        )
-        return int(answer["header"]["revision"]) if answer.get("succeeded") else 0
+        put = {"request_put": _put_request(self._state_key, zlib.compress(encode_state(state)))}
+        deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in covered_entries]
+
+        transaction = {"compare": [snapshot_is_unchanged], "success": [put, *deletes]}
+        response = self._call("/v3/kv/txn", transaction)
+        if not response.get("succeeded"):
+            return None
+        return int(response["header"]["revision"])
+
+
+class _PendingBarrier(NamedTuple):
+    """A request to be told once this node has applied everything that was committed before."""
+
+    barrier_id: str
+    deadline: float
 
 
 class EtcdDriver:
@@ -222,11 +253,11 @@ class EtcdDriver:
 
     def __init__(self, log: MapLog, now: float) -> None:
         self._log = log
-        self._barriers: list[tuple[str, float]] = []  # id and deadline
+        self._barriers: list[_PendingBarrier] = []
         self._status: LeaderStatus | None = None
-        self._sick = ""
-        self._report_at = 0.0
-        self._well_at = now
+        self._failure_reason = ""  # as last reported with `Sick`; empty while all is well
+        self._next_report_at = 0.0
+        self._last_success_at = now
         self.pause_s = 0.0  # until the next try; 0 unless the last one has failed
 
     def barrier(self, barrier_id: str, requested_at: float) -> None:
@@ -234,52 +265,72 @@ class EtcdDriver:
 
         The next successful read completes the barrier, because reads are linearizable.
         """
-        self._barriers.append((barrier_id, requested_at + BARRIER_S))
+        self._barriers.append(_PendingBarrier(barrier_id, deadline=requested_at + BARRIER_S))
 
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
         """Append the encoded commands to the command log in etcd, and then read its new entries.
 
-        A barrier is a request to be told once this node has applied everything committed before it.
-
         Returns:
-            An event for each new state, followed by an event for each completed barrier.
+            An event for each new state, followed by an event for each request to catch up (barrier)
+            that this read has completed.
 
         Raises:
             EtcdError: A request failed. The commands may have been lost.
         """
-        # An etcd whose disk is full still answers reads. If reading were proof enough, the node
-        # would call itself well again after each failed write, and never follow another member. So
-        # after a failure it writes, if only an empty entry.
-        if frames or self.pause_s:
+        # After a failure, write even if there are no commands. An etcd whose disk is full still
+        # answers reads, so a read alone does not prove that it has recovered. The node would then
+        # never give up on etcd and get its maps from another member.
+        has_just_failed = self.pause_s > 0
+        if frames or has_just_failed:
             self._log.append(entry_id, frames)
+
         applied = [Applied(state) for state in self._log.read()]
-        return [*applied, *self._end_barriers(math.inf, ok=True)]
+        completed_barriers = self._end_barriers(due_by=math.inf, ok=True)
+        return [*applied, *completed_barriers]
 
     def on_success(self, now: float) -> list[ConsensusEvent[MapState]]:
-        was_sick, self._sick = self._sick, ""
-        self._well_at = now
+        """Record a successful exchange with etcd, and return the events if that ends an outage."""
+        self._last_success_at = now
         self.pause_s = 0.0
-        return [*self._new_status(WITH_ETCD), *([Healed()] if was_sick else [])]
 
-    def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
-        self.pause_s = min(2 * self.pause_s, MAX_PAUSE_S) or PAUSE_S
-        events: list[ConsensusEvent[MapState]] = [*self._end_barriers(now, ok=False)]
-        if now - self._well_at > TIMEOUT_S:
-            events += self._new_status(WITHOUT_ETCD)
-            if not self._sick or (reason != self._sick and now >= self._report_at):
-                self._sick = reason
-                self._report_at = now + REPORT_EACH_S
-                events.append(Sick(reason))
+        events: list[ConsensusEvent[MapState]] = [*self._report_if_changed(WITH_ETCD)]
+        if self._failure_reason:
+            self._failure_reason = ""
+            events.append(Healed())
         return events
 
-    def _end_barriers(self, due_by: float, ok: bool) -> list[BarrierDone]:
-        ended = [barrier_id for barrier_id, deadline in self._barriers if deadline <= due_by]
-        self._barriers = [barrier for barrier in self._barriers if barrier[1] > due_by]
-        return [BarrierDone(barrier_id, ok) for barrier_id in ended]
+    def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
+        """Record a failed exchange with etcd, back off, and return the events for the node."""
+        if self.pause_s:
+            self.pause_s = min(2 * self.pause_s, MAX_PAUSE_S)
+        else:
+            self.pause_s = PAUSE_S
 
-    def _new_status(self, status: LeaderStatus) -> list[LeaderStatus]:
-        last, self._status = self._status, status
-        return [] if status == last else [status]
+        events: list[ConsensusEvent[MapState]] = [*self._end_barriers(due_by=now, ok=False)]
+        if now - self._last_success_at <= TIMEOUT_S:
+            return events  # etcd may only be electing a leader.
+        events += self._report_if_changed(WITHOUT_ETCD)
+
+        is_first_report = not self._failure_reason
+        is_update_due = reason != self._failure_reason and now >= self._next_report_at
+        if is_first_report or is_update_due:
+            self._failure_reason = reason
+            self._next_report_at = now + REPORT_EACH_S
+            events.append(Sick(reason))
+        return events
+
+    def _end_barriers(self, due_by: float, *, ok: bool) -> list[BarrierDone]:
+        """Remove the barriers with a deadline up to ``due_by``, and return an event for each."""
+        ended = [barrier for barrier in self._barriers if barrier.deadline <= due_by]
+        self._barriers = [barrier for barrier in self._barriers if barrier.deadline > due_by]
+        return [BarrierDone(barrier.barrier_id, ok) for barrier in ended]
+
+    def _report_if_changed(self, status: LeaderStatus) -> list[LeaderStatus]:
+        """Return the status as an event, unless the node was already told of it."""
+        if status == self._status:
+            return []
+        self._status = status
+        return [status]
 
 
 def b64(text: str) -> str:
@@ -291,48 +342,66 @@ def range_end(prefix: str) -> str:
     return prefix[:-1] + "0"  # the character after the slash
 
 
-def _states(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
-    """Return the state after each command. Every node skips commands that do not decode."""
+def _replay(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
+    """Apply the commands in the entries to ``state``, and return the state after each command."""
     states = []
-    for frame in (frame for entry in entries for frame in entry.frames):
-        try:
-            state = apply(state, decode_command(frame))
-        except ValueError:
-            continue
-        states.append(state)
+    for entry in entries:
+        for frame in entry.frames:
+            try:
+                state = apply(state, decode_command(frame))
+            except ValueError:
+                continue  # Every node skips an invalid command, so they still agree.
+            states.append(state)
     return states
 
 
 def _last_of_each_version(states: list[MapState]) -> list[MapState]:
+    """Keep one state for each map version. A rejected command adds a state, but no version."""
     return list({state.map.version: state for state in states}.values())
 
 
-def _pair(key: str, value: bytes) -> dict[str, Any]:
+def _put_request(key: str, value: bytes) -> dict[str, Any]:
     return {"key": b64(key), "value": b64encode(value).decode()}
 
 
-def _unpacked(snapshot: bytes) -> MapState:
+def _decode_snapshot(snapshot: bytes) -> MapState:
+    """Decompress and decode the snapshot from etcd, raising EtcdError if it is invalid."""
     try:
         return decode_state(zlib.decompressobj().decompress(snapshot, MAX_STATE_BYTES))
     except (ValueError, zlib.error) as error:
         raise EtcdError(f"cannot read the map in etcd: {error}") from error
 
 
-def _content(answer: dict[str, Any]) -> Content:
-    state, log = (response["response_range"].get("kvs", []) for response in answer["responses"])
-    entries = sorted(map(_entry, log), key=lambda entry: entry.revision)
+def _parse_content(response: dict[str, Any]) -> Content:
+    """Parse etcd's response to the transaction that reads the snapshot and the log."""
+    snapshot_response, log_response = response["responses"]
+    snapshot_pairs = snapshot_response["response_range"].get("kvs", [])
+    log_pairs = log_response["response_range"].get("kvs", [])
+
+    entries = [_parse_entry(pair) for pair in log_pairs]
+    entries.sort(key=lambda entry: entry.revision)
+
+    snapshot_at = 0
+    snapshot = b""
+    if snapshot_pairs:
+        snapshot_at = int(snapshot_pairs[0]["mod_revision"])
+        snapshot = b64decode(snapshot_pairs[0].get("value", ""))
+
     return Content(
-        revision=int(answer["header"]["revision"]),
-        snapshot_at=int(state[0]["mod_revision"]) if state else 0,
-        snapshot=b64decode(state[0].get("value", "")) if state else b"",
+        revision=int(response["header"]["revision"]),
+        snapshot_at=snapshot_at,
+        snapshot=snapshot,
         entries=tuple(entries),
     )
 
 
-def _entry(pair: dict[str, Any]) -> EtcdEntry:
+def _parse_entry(pair: dict[str, Any]) -> EtcdEntry:
     """Decode an etcd key-value pair as a log entry. A malformed value yields no commands."""
     try:
-        frames = tuple(b64decode(f, validate=True) for f in b64decode(pair["value"]).split(b"\n"))
+        lines = b64decode(pair["value"]).split(b"\n")
+        frames = tuple(b64decode(line, validate=True) for line in lines)
     except (ValueError, KeyError):
         frames = ()
-    return EtcdEntry(b64decode(pair["key"]).decode(), int(pair["create_revision"]), frames)
+
+    key = b64decode(pair["key"]).decode()
+    return EtcdEntry(key=key, revision=int(pair["create_revision"]), frames=frames)

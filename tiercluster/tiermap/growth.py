@@ -13,25 +13,32 @@ _STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
 
 def willing(tier_map: TierMap) -> list[Member]:
     """Return the non-voters that are in service and would take a vote, one for each node."""
-    node_of = tier_map.started_as()
-    staying = (m for m in tier_map.members if m.lifecycle in _STAYING and node_of[m.id] == m.id)
-    return [m for m in staying if not (m.raft or m.declines_vote)]
+    node_by_member = tier_map.started_as()
+
+    members = []
+    for member in tier_map.members:
+        is_first_shard = node_by_member[member.id] == member.id
+        would_take_vote = not member.raft and not member.declines_vote
+        if member.lifecycle in _STAYING and is_first_shard and would_take_vote:
+            members.append(member)
+    return members
 
 
 def candidates(tier_map: TierMap) -> list[Member]:
     """Return the members that could become voters, each on a machine that has no voter yet.
 
-    The list is empty unless the candidates suffice to reach ENOUGH_VOTERS, all voters are UP, and
-    the autopilot is on.
-
-    The autopilot automatically promotes members to Raft voters until there are three.
+    The list is empty unless automatic promotion (the autopilot) is on, all voters are UP, and the
+    candidates suffice to reach ENOUGH_VOTERS.
     """
-    missing = ENOUGH_VOTERS - len(tier_map.raft_voters)
-    if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
+    missing_voters = ENOUGH_VOTERS - len(tier_map.raft_voters)
+    if missing_voters <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
         return []
-    taken = {m.machine for m in tier_map.voters}
-    found = [m for m in willing(tier_map) if m.machine not in taken]
-    return found if len({m.machine for m in found}) >= missing else []
+
+    machines_with_voter = {voter.machine for voter in tier_map.voters}
+    eligible = [member for member in willing(tier_map) if member.machine not in machines_with_voter]
+
+    eligible_machines = {member.machine for member in eligible}
+    return eligible if len(eligible_machines) >= missing_voters else []
 
 
 def standby(tier_map: TierMap) -> Member | None:
@@ -39,40 +46,55 @@ def standby(tier_map: TierMap) -> Member | None:
 
     It has already tested its disk and its connections to the voters, and has not rejoined since.
     """
-    proven = tier_map.autopilot.standby
-    return next((m for m in candidates(tier_map) if m.incarnation == proven), None)
+    for candidate in candidates(tier_map):
+        if candidate.incarnation == tier_map.autopilot.standby:
+            return candidate
+    return None
 
 
 def next_in_line(tier_map: TierMap) -> list[Member]:
     """Return the members that may be promoted to Raft voter now, preferring zones without one."""
-    if tier_map.voter_change.since or tier_map.is_stopped:
+    is_change_pending = bool(tier_map.voter_change.since)
+    if is_change_pending or tier_map.is_stopped:
         return []
-    third = standby(tier_map)
-    if third and len(tier_map.voters) > 1:
-        return [third]
-    chosen = (*tier_map.voters, third) if third else tier_map.voters
-    machines = {m.machine for m in chosen}
-    domains = {m.domain for m in chosen}
-    free = [m for m in candidates(tier_map) if m.machine not in machines]
-    return [m for m in free if m.domain not in domains] or free
+
+    future_voters = list(tier_map.voters)
+    designated_third = standby(tier_map)
+    if designated_third is not None:
+        if len(tier_map.voters) > 1:
+            return [designated_third]
+        future_voters.append(designated_third)
+
+    used_machines = {voter.machine for voter in future_voters}
+    used_domains = {voter.domain for voter in future_voters}
+    on_other_machines = [m for m in candidates(tier_map) if m.machine not in used_machines]
+    in_other_domains = [m for m in on_other_machines if m.domain not in used_domains]
+    return in_other_domains if in_other_domains else on_other_machines
 
 
 def unfinished_since(tier_map: TierMap) -> int:
-    """Return the map version at which an unfinished automatic change of voters began, or 0.
+    """Return the map version at which an unfinished automatic change of voters began, or 0."""
+    change = tier_map.voter_change
+    if change.since:
+        return change.since if change.is_automatic else 0
 
-    Adding a second voter counts as unfinished until the third voter has been added.
-    """
-    if tier_map.voter_change.since:
-        return tier_map.voter_change.since if tier_map.voter_change.is_automatic else 0
-    return tier_map.voters_since if tier_map.autopilot.second else 0
+    # Adding a second voter counts as unfinished until the third voter has been added.
+    if tier_map.autopilot.second:
+        return tier_map.voters_since
+    return 0
 
 
 def is_stranded(tier_map: TierMap) -> bool:
     """Return whether a second voter was added automatically, but the intended third is gone."""
-    is_leaving = tier_map.voter_change.node == tier_map.autopilot.second
-    return bool(tier_map.autopilot.second) and not is_leaving and standby(tier_map) is None
+    second_voter = tier_map.autopilot.second
+    if not second_voter:
+        return False
+
+    is_being_removed = tier_map.voter_change.node == second_voter
+    return not is_being_removed and standby(tier_map) is None
 
 
 def _are_all_voters_up(tier_map: TierMap) -> bool:
-    up = [m for m in tier_map.voters if m.state is NodeState.UP and not m.stopping]
-    return 0 < len(up) == len(tier_map.raft_voters)
+    """Return whether there are voters, and all of them have joined, are UP and are not stopping."""
+    running = [m for m in tier_map.voters if m.state is NodeState.UP and not m.stopping]
+    return bool(running) and len(running) == len(tier_map.raft_voters)

@@ -1,4 +1,4 @@
-"""The values of the tier map: the state of members and tiers that the cluster agrees on.
+"""Defines the tier map: the cluster's agreed record of its members and their storage tiers.
 
 All of them are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
 annotations carry their limits, which `encoding` enforces.
@@ -52,7 +52,7 @@ MAX_SLOTS = 1024  # the total number of slots
 
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
-MIN_MEMBERS_FOR_COPIES = 3  # members
+MIN_MEMBERS_FOR_COPIES = 3  # a smaller cluster keeps one copy of each entry
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
 FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
@@ -60,6 +60,12 @@ CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and r
 LOST = "LOST"  # in place of a state, in the event of a `Loss`
 
 T = TypeVar("T")
+
+_ELLIPSIS = "…"
+_MAX_FACT_NAME_BYTES = 64
+_MAX_FACT_TEXT_BYTES = 256
+_MAX_NUMBER_TEXT_BYTES = 32
+_NUMBER_BYTES = 9  # the most that a number takes in CBOR
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
 _DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
@@ -90,11 +96,14 @@ def _check_namespace(name: bytes) -> None:
 
 
 def _check_evidence(facts: Evidence) -> None:
-    if sum(_fact_bytes(*fact) for fact in facts) > MAX_EVIDENCE_BYTES:
+    """Raise ValueError if the facts are too large together, or if one number is too large."""
+    total_bytes = sum(_fact_bytes(name, value) for name, value in facts)
+    if total_bytes > MAX_EVIDENCE_BYTES:
         raise ValueError(f"evidence larger than {MAX_EVIDENCE_BYTES} bytes")
-    for key, value in facts:
+
+    for name, value in facts:
         if not isinstance(value, str) and abs(value) > MAX_COUNT:
-            raise ValueError(f"evidence {key[:80]!r} is too large a number")
+            raise ValueError(f"evidence {name[:80]!r} is too large a number")
 
 
 NodeId = Annotated[str, check_node_id]
@@ -124,53 +133,55 @@ Evidence = Annotated[tuple[Fact, ...], Size(MAX_EVIDENCE_ITEMS), _check_evidence
 
 def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
     """Truncate the text to ``limit`` bytes of UTF-8, ending in an ellipsis if it was too long."""
-    raw = text.encode("utf-8", "replace")
-    if len(raw) <= limit:
-        return raw.decode()
-    return raw[: limit - 3].decode("utf-8", "ignore") + "…"
+    encoded = text.encode("utf-8", "replace")
+    if len(encoded) <= limit:
+        return encoded.decode()
+
+    truncated = encoded[: limit - len(_ELLIPSIS.encode())]
+    return truncated.decode("utf-8", "ignore") + _ELLIPSIS
 
 
 def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
     """Join the first ``most`` names for a message, and say how many more there are."""
-    names = list(names)
-    more = [f"and {len(names) - most} more"] if len(names) > most else []
-    return between.join([*names[:most], *more])
+    all_names = list(names)
+    shown = all_names[:most]
+    if len(all_names) > most:
+        shown.append(f"and {len(all_names) - most} more")
+    return between.join(shown)
 
 
 def evidence(**facts: str | int | float) -> Evidence:
-    """Convert keyword arguments to the name-value pairs that a command carries as evidence.
+    """Convert keyword arguments to evidence: name-value pairs that tell operators about a change.
 
     To stay within the limits, long strings are truncated, infinite or oversized numbers become
     strings, and surplus facts are dropped.
     """
-    kept: list[Fact] = []
-    room = MAX_EVIDENCE_BYTES
-    for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
-        fact = (brief(key, 64), _within_limits(value))
-        room -= _fact_bytes(*fact)
-        if room < 0:
+    pairs: list[Fact] = []
+    total_bytes = 0
+    for name, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
+        short_name = brief(name, _MAX_FACT_NAME_BYTES)
+        short_value = _shorten_value(value)
+
+        total_bytes += _fact_bytes(short_name, short_value)
+        if total_bytes > MAX_EVIDENCE_BYTES:
             break
-        kept.append(fact)
-    return tuple(kept)
+        pairs.append((short_name, short_value))
+    return tuple(pairs)
 
 
-def _fact_bytes(key: str, value: str | int | float) -> int:
-    """Return the bytes that one name-value pair counts against MAX_EVIDENCE_BYTES.
-
-    A tier map command carries such pairs as evidence, to show operators why it was proposed.
-    """
-    return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
+def _fact_bytes(name: str, value: str | int | float) -> int:
+    """Return the bytes that one name-value pair counts against MAX_EVIDENCE_BYTES."""
+    value_bytes = len(value.encode()) if isinstance(value, str) else _NUMBER_BYTES
+    return len(name.encode()) + value_bytes
 
 
-def _within_limits(value: str | int | float) -> str | int | float:
-    """Make a value fit into the diagnostic details (the evidence) of a tier map command.
-
-    A string is truncated to 256 bytes. A number that is not finite, or whose magnitude exceeds
-    MAX_COUNT, becomes a short string.
-    """
+def _shorten_value(value: str | int | float) -> str | int | float:
+    """Truncate a long string, or turn an infinite or oversized number into a short string."""
     if isinstance(value, str):
-        return brief(value, 256)
-    return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
+        return brief(value, _MAX_FACT_TEXT_BYTES)
+    if math.isfinite(value) and abs(value) <= MAX_COUNT:
+        return value
+    return brief(str(value), _MAX_NUMBER_TEXT_BYTES)
 
 
 class ReasonCode(StrEnum):
@@ -345,17 +356,16 @@ class TierRecord:
 
     @property
     def state(self) -> TierState:
-        match self.admin, self.health:
-            case AdminState.OUT, _:
-                return TierState.DRAINED
-            case AdminState.DRAINING, _:
-                return TierState.DRAINING
-            case _, Health.DOWN:
-                return TierState.DOWN
-            case _, Health.RECOVERING:
-                return TierState.RECOVERING
-            case _:
-                return TierState.DOWN if self.is_read_only else TierState.UP
+        """The one state that users see. An operator's drain takes precedence over the health."""
+        if self.admin is AdminState.OUT:
+            return TierState.DRAINED
+        if self.admin is AdminState.DRAINING:
+            return TierState.DRAINING
+        if self.health is Health.RECOVERING:
+            return TierState.RECOVERING
+        if self.health is Health.DOWN or self.is_read_only:
+            return TierState.DOWN
+        return TierState.UP
 
     @property
     def why(self) -> str:
@@ -476,8 +486,8 @@ class Member:
         Such changes are a rejoin, a new `NodeState`, a change of a tier, being marked as having
         missed writes, and its disk ceasing to count as a replica.
         """
-        marked_in = max(self.out_of_sync_version, self.unplaced_in)
-        return max(self.since_version, marked_in, *(t.since_version for t in self.tiers))
+        tier_changed_in = max(record.since_version for record in self.tiers)
+        return max(self.since_version, self.out_of_sync_version, self.unplaced_in, tier_changed_in)
 
     @property
     def is_placed(self) -> bool:
@@ -495,12 +505,17 @@ class Member:
             return MemberState.DOWN if self.state is NodeState.DOWN else MemberState.LEFT
         if self.handed_over:
             return MemberState.HANDED_OVER
-        has_usable = self.has_usable
-        if not has_usable and not any(t.is_readable for t in self.tiers):
+
+        # A tier that is being drained is no longer usable, but is still readable.
+        has_usable_tier = self.has_usable
+        if not has_usable_tier and not any(record.is_readable for record in self.tiers):
             return MemberState.NO_TIER
+
         if self.backfilling:
             return MemberState.BACKFILLING
-        return MemberState.SERVING if has_usable and not self.stopping else MemberState.LEAVING
+        if self.stopping or not has_usable_tier:
+            return MemberState.LEAVING
+        return MemberState.SERVING
 
     @property
     def has_tier(self) -> bool:
@@ -537,11 +552,14 @@ class Member:
 
     @property
     def may_keep_last_copies(self) -> bool:
-        """Whether the member is absent, with a disk that no drain or handover has dealt with."""
-        if self.serves and not self.out_of_sync:
+        """Whether the member is absent, and its disk may have values that no other member has."""
+        is_reachable = self.serves and not self.out_of_sync
+        if is_reachable:
             return False
-        has_passed_on = self.handed_over and not self.keeps_last_copies
-        return self.tier(Tier.COLD).admin is AdminState.IN and not has_passed_on
+
+        is_disk_drained = self.tier(Tier.COLD).admin is not AdminState.IN
+        has_handed_over_everything = self.handed_over and not self.keeps_last_copies
+        return not is_disk_drained and not has_handed_over_everything
 
     @property
     def may_visit(self) -> bool:
@@ -567,6 +585,7 @@ def has_working_disk(member: Member) -> bool:
 
 
 def _has_readable_disk(member: Member) -> bool:
+    """Return whether the member is UP, with a disk that is in service and not failing."""
     record = member.tier(Tier.COLD)
     return member.state is NodeState.UP and record.is_usable and not record.suspect
 
@@ -577,7 +596,8 @@ def relied_on(members: Sequence[Member]) -> Sequence[Member]:
     A member whose disk is out of service may never get all its entries, and other members store
     them instead. So such members are left out, unless no other member remains.
     """
-    return [m for m in members if m.is_placed] or members
+    members_with_disks = [member for member in members if member.is_placed]
+    return members_with_disks if members_with_disks else members
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
@@ -593,24 +613,44 @@ Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
 def ring_entries_of(members: Sequence[Member]) -> RingEntries:
     """Describe the members as input for the hash ring: id, weight, zone number and host number.
 
-    Zones and hosts are numbered because placement depends only on which members share one; renaming
-    a machine therefore moves no key. A host without a zone counts as its own zone. All numbers are
-    0 if the domains make no difference to placement.
+    Zones and hosts are numbered because placement depends only on which members share one. Renaming
+    a machine therefore moves no key.
     """
-    known = {m.host: m.domain for m in members if m.host and m.zone}
-    zones = [m.domain if m.zone else known.get(m.host, m.domain) for m in members]
-    hosts = [f"{zone}/{m.machine}" for zone, m in zip(zones, members, strict=True)]
-    if {len(set(zones)), len(set(hosts))} <= {1, len(members)}:
+    zones = _zone_of_each(members)
+    hosts = [f"{zone}/{member.machine}" for zone, member in zip(zones, members, strict=True)]
+
+    # Zones make no difference if all members share one, or if each has its own. Likewise hosts.
+    trivial_counts = (1, len(members))
+    if len(set(zones)) in trivial_counts and len(set(hosts)) in trivial_counts:
         return _without_domains(members)
-    numbered = zip(members, _numbers(zones), _numbers(hosts), strict=True)
-    return tuple([(m.id, m.weight, zone, host) for m, zone, host in numbered])
+
+    numbered = zip(members, _number_names(zones), _number_names(hosts), strict=True)
+    return tuple([(member.id, member.weight, zone, host) for member, zone, host in numbered])
+
+
+def _zone_of_each(members: Sequence[Member]) -> list[str]:
+    """Return a label for each member's zone.
+
+    A member without a zone gets that of another member on its host. If there is none, the host
+    counts as a zone of its own.
+    """
+    zone_by_host = {member.host: member.domain for member in members if member.host and member.zone}
+
+    zones = []
+    for member in members:
+        if member.zone:
+            zones.append(member.domain)
+        else:
+            zones.append(zone_by_host.get(member.host, member.machine))
+    return zones
 
 
 def _without_domains(members: Sequence[Member]) -> RingEntries:
+    """Describe the members as input for the hash ring, as if all shared one zone and host."""
     return tuple([(m.id, m.weight, 0, 0) for m in members])
 
 
-def _numbers(names: list[str]) -> list[int]:
+def _number_names(names: list[str]) -> list[int]:
     """Replace each name by a number, in the order of first appearance."""
     numbers: dict[str, int] = {}
     return [numbers.setdefault(name, len(numbers)) for name in names]
@@ -715,9 +755,11 @@ class ClusterStop:
     replicated: NodeIds = ()
 
     def report_of(self, member: Member) -> Saved | None:
-        return next(
-            (report for report in self.saved if report.incarnation == member.incarnation), None
-        )
+        """Return what the member's current run has reported as saved; None if it has not yet."""
+        for report in self.saved:
+            if report.incarnation == member.incarnation:
+                return report
+        return None
 
 
 NO_STOP = ClusterStop()
@@ -740,14 +782,12 @@ class History:
     def gives_way_to(self, other: History) -> bool:
         """Return whether the ``other`` line of tier maps supersedes this one.
 
-        That is so if a forced replacement of lost voters raised the version of ``other`` past all
-        versions of this line, so that nodes and clients accept its maps as newer. The maps that led
-        up to that replacement are always superseded.
+        Replacing lost voters by force makes the map's version jump to ``recovered_in``. Nodes and
+        clients accept the other line's maps if that jump has passed all versions of this line.
         """
-        return (
-            other.recovered_in > self.version
-            and other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
-        )
+        has_jumped_past_us = other.recovered_in > self.version
+        is_later_recovery = other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
+        return has_jumped_past_us and is_later_recovery
 
     def must_resolve_split_brain(self, other: History) -> bool:
         """Return whether two lines of tier maps form a split brain that this side must resolve.
@@ -773,7 +813,10 @@ class _CachedProperty(Generic[T]):
     def __get__(self, tier_map: TierMap | None, owner: type) -> T:
         if tier_map is None:
             return cast(T, self)
-        value = vars(tier_map)[self._compute.__name__] = self._compute(tier_map)
+
+        # From now on, the instance's attribute hides this descriptor.
+        value = self._compute(tier_map)
+        vars(tier_map)[self._compute.__name__] = value
         return value
 
 
@@ -851,22 +894,25 @@ class TierMap:
 
     def is_back(self, member: Member) -> bool:
         """Whether the member has joined since the cluster stopped, and is not stopping again."""
-        is_new = member.state is NodeState.UP and member.since_version > self.stop.since
-        return is_new and not member.stopping
+        has_rejoined = member.state is NodeState.UP and member.since_version > self.stop.since
+        return has_rejoined and not member.stopping
 
     @property
     def awaited(self) -> tuple[str, ...]:
         """The ids of the members with valid saved disks for which a stopped cluster still waits."""
-        members = self.members if self.is_stopped else ()
-        return tuple([m.id for m in members if m.disk_of and not self.is_back(m)])
+        if not self.is_stopped:
+            return ()
+        return tuple([m.id for m in self.members if m.disk_of and not self.is_back(m)])
 
     @property
     def why_stopped(self) -> str:
         """What a stopped cluster is doing, as a sentence."""
-        if not any(map(self.is_back, self.members)):
+        is_starting = any(self.is_back(member) for member in self.members)
+        if not is_starting:
             return "the cluster is stopping" if self.up else "the cluster is stopped"
-        names = listed(self.awaited, 5)
-        return "the cluster is starting" + (f", waiting for {names}" if names else "")
+        if not self.awaited:
+            return "the cluster is starting"
+        return f"the cluster is starting, waiting for {listed(self.awaited, most=5)}"
 
     @_CachedProperty
     def copies(self) -> int:
@@ -875,16 +921,22 @@ class TierMap:
         A cluster of fewer than three members keeps one copy: one node of two cannot know whether it
         is the only one left.
         """
-        is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
-        return self.replicas if self.replicas and is_enough else 1
+        if not self.replicas or len(self.present) < MIN_MEMBERS_FOR_COPIES:
+            return 1
+        return self.replicas
 
     @_CachedProperty
     def may_hide_entries(self) -> bool:
-        """Whether all copies of some entry may be on nodes or disks that are out."""
-        with_disks = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
-        out = [m for m in with_disks if not (m.serves and _has_readable_disk(m))]
-        spread = min(self.copies, len({m.domain for m in with_disks}))
-        return len(out) >= self.copies and len({m.domain for m in out}) >= spread
+        """Whether all copies of some entry may be on nodes or disks that are out of service."""
+        holders = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
+        unreadable = [m for m in holders if not (m.serves and _has_readable_disk(m))]
+        if len(unreadable) < self.copies:
+            return False
+
+        # The copies of an entry are spread over as many failure domains as possible.
+        domains_per_entry = min(self.copies, len({member.domain for member in holders}))
+        affected_domains = {member.domain for member in unreadable}
+        return len(affected_domains) >= domains_per_entry
 
     @property
     def keeps_missed_changes(self) -> bool:
@@ -892,12 +944,12 @@ class TierMap:
 
         If a working disk has replicas, a ledger that may never be read again must not outrank them.
         """
-        return self.copies == 1 or not any(map(has_working_disk, self.present))
+        return self.copies == 1 or not any(has_working_disk(member) for member in self.present)
 
     def relies_on_disk(self, node: str) -> bool:
         """Return whether this member's disk may have values that no other working disk has."""
-        out = [m for m in self.present if m.id == node or not has_working_disk(m)]
-        return len(out) >= self.copies
+        unavailable_disks = [m for m in self.present if m.id == node or not has_working_disk(m)]
+        return len(unavailable_disks) >= self.copies
 
     @property
     def may_have_copies(self) -> bool:
@@ -906,15 +958,19 @@ class TierMap:
 
     @_CachedProperty
     def is_replicating(self) -> bool:
-        """Return whether any slot may have replicas now.
+        """Return whether any slot may have replicas now."""
+        if self.copies > 1:
+            return True
 
-        Even with one copy of each entry, a slot that is about to move is replicated to its next
-        owners, and other members store the data of a member whose disk is out of service.
-        """
-        is_moving = bool(self.old_ring) or any(
-            m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
+        # Even with one copy of each entry, a slot that is about to move is replicated to its next
+        # owner, and other members store the data of a member whose disk is out of service.
+        is_rebalancing = bool(self.old_ring)
+        is_any_joining_or_leaving = any(
+            member.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING)
+            for member in self.members
         )
-        return self.copies > 1 or is_moving or bool(self.unplaced or self.guests)
+        has_extra_replicas = bool(self.unplaced or self.guests)
+        return is_rebalancing or is_any_joining_or_leaving or has_extra_replicas
 
     @_CachedProperty
     def guests(self) -> tuple[tuple[str, Slots], ...]:
@@ -939,9 +995,13 @@ class TierMap:
     @property
     def next_voters(self) -> tuple[Member, ...]:
         """The members that vote once `voter_change` has taken effect."""
-        node = self.voter_change.node
-        raft = self.voter_change.raft
-        return tuple([m for m in self.members if (raft if m.id == node else m.votes)])
+        change = self.voter_change
+        voters = []
+        for member in self.members:
+            will_vote = bool(change.raft) if member.id == change.node else member.votes
+            if will_vote:
+                voters.append(member)
+        return tuple(voters)
 
     def is_ready_to_vote(self, member: Member) -> bool:
         """Return whether the member has reported ready for the pending change of the Raft voters.
@@ -958,20 +1018,26 @@ class TierMap:
         """
         if not self.voters_since and not self.first_voters:
             return ()
-        return tuple(
-            sorted((dict(self.first_voters) | {m.id: m.raft for m in self.voters}).items())
-        )
+
+        addresses = dict(self.first_voters)
+        for voter in self.voters:
+            addresses[voter.id] = voter.raft
+        return tuple(sorted(addresses.items()))
 
     @_CachedProperty
     def grantors(self) -> tuple[str, ...]:
         """Return the ids of the nodes, UP or not, that grant leases and report silent members.
 
-        These are the voters, or on etcd a few chosen members. If the map names neither, all members
-        are grantors.
+        These are the Raft voters, or on etcd a few chosen members. If the map names neither, all
+        members are grantors.
         """
-        voters = [node for node, _ in self.raft_voters]
-        named = voters or [m.id for m in self.members if m.votes or m.grants_leases]
-        return tuple(named or [m.id for m in self.present])
+        if self.raft_voters:
+            return tuple([node for node, _ in self.raft_voters])
+
+        chosen = tuple([m.id for m in self.members if m.votes or m.grants_leases])
+        if chosen:
+            return chosen
+        return tuple([member.id for member in self.present])
 
     @_CachedProperty
     def serving(self) -> tuple[Member, ...]:
@@ -982,10 +1048,12 @@ class TierMap:
     def new_ring(self) -> RingEntries:
         """Return the hash ring that assigns keys to members once any rebalance has finished.
 
-        It lists the members that have not been removed, with their weights and, if there are
-        replicas to spread, their zones and hosts.
+        It lists the members that have not been removed, with their weights. Zones and hosts are
+        included only if there are replicas to spread over them.
         """
-        return (ring_entries_of if self.copies > 1 else _without_domains)(self.present)
+        if self.copies > 1:
+            return ring_entries_of(self.present)
+        return _without_domains(self.present)
 
     @property
     def ring(self) -> RingEntries:
@@ -994,15 +1062,16 @@ class TierMap:
 
     @_CachedProperty
     def roles(self) -> object:
-        """Return a comparable value of all inputs that decide which members hold each slot.
+        """Return everything that decides which members hold each slot, as one opaque value.
 
-        Most map versions leave this value unchanged.
+        Compare the values of two maps to see whether slots may have moved. Most new versions of the
+        map leave it unchanged.
         """
-        members = tuple(
+        member_roles = tuple(
             (m.id, m.serves, m.is_backfilling, m.is_leaving, m.out_of_sync, m.catching_up)
             for m in self.present
         )
-        return members, self.copies, self.old_ring, self.new_ring, self.unplaced, self.guests
+        return member_roles, self.copies, self.old_ring, self.new_ring, self.unplaced, self.guests
 
     @property
     def holders_signature(self) -> object:
@@ -1025,10 +1094,12 @@ class TierMap:
 
     def follows(self, earlier: TierMap) -> bool:
         """Whether no version lies between ``earlier`` and this map, so that none was skipped."""
-        step = self.version - earlier.version
-        return step <= 1 or (
-            step == FORCED_RECONFIGURATION_GAP and self.version == self.recovered_in
-        )
+        distance = self.version - earlier.version
+        if distance <= 1:
+            return True
+
+        # Replacing the voters by force makes the version jump.
+        return self.version == self.recovered_in and distance == FORCED_RECONFIGURATION_GAP
 
     def started_as(self) -> dict[str, str]:
         """Map each member's id to the id of the node whose shard it is, such as ``n1.3`` to ``n1``.
@@ -1036,11 +1107,14 @@ class TierMap:
         `tiercluster start --shards` runs several members under one node id. An id such as 10.0.0.2
         is taken for a shard only if 10.0.0 is a member on the same host.
         """
-        hosts = {m.id: m.host for m in self.members}
-        return {
-            m.id: m.first_member if hosts.get(m.first_member) == m.host else m.id
-            for m in self.members
-        }
+        node_by_member = {}
+        for member in self.members:
+            first_shard = self.member(member.first_member)
+            if first_shard is not None and first_shard.host == member.host:
+                node_by_member[member.id] = first_shard.id
+            else:
+                node_by_member[member.id] = member.id
+        return node_by_member
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
         """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
@@ -1048,33 +1122,40 @@ class TierMap:
         If so, the node missed no acknowledged write. The caller must also check
         `Member.emptied_in`.
         """
-        was = earlier.member(node)
-        me = self.member(node)
-        if was is None or me is None or not was.serves:
+        member_then = earlier.member(node)
+        member_now = self.member(node)
+        if member_then is None or member_now is None or not member_then.serves:
             return False
-        return (
-            self.displaced_in > 0
-            and max(self.displaced_in, me.out_of_sync_version) <= earlier.version
-        )
+        if not self.displaced_in:
+            return False  # This map has no record of when slots last moved.
+
+        last_possible_loss = max(self.displaced_in, member_now.out_of_sync_version)
+        return last_possible_loss <= earlier.version
 
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether a node's ledger may lack an acknowledged write.
+        """Return whether a node's ledger may be missing an acknowledged write.
 
-        The ledger must then not be trusted after a restart.
+        The ledger keeps a node's persistent entries on disk. If it may be missing a write, it must
+        not be trusted after a restart.
 
         Args:
             node: The node's id. Only the slots that it owns in both maps are considered.
             earlier: The map under which the ledger was last written.
         """
-        was = earlier.member(node)
-        me = self.member(node)
-        if was is None or me is None or self.releases_ledger(node, earlier):
+        member_then = earlier.member(node)
+        member_now = self.member(node)
+        if member_then is None or member_now is None or self.releases_ledger(node, earlier):
             return True
-        # It is not enough to own a slot then and now:
+
+        was_disk_emptied = (
+            member_then.tier(Tier.COLD).generation != member_now.tier(Tier.COLD).generation
+        )
+
+        # It is not enough to own a slot then and now, if it was elsewhere in between:
         # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
         # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
-        is_same_disk = was.tier(Tier.COLD).generation == me.tier(Tier.COLD).generation
-        return not (is_same_disk and self.returned_after <= earlier.version)
+        may_have_regained_slot = self.returned_after > earlier.version
+        return was_disk_emptied or may_have_regained_slot
 
     def releases_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether this map ensures that a node's ledger would be ignored after a crash.
@@ -1086,13 +1167,17 @@ class TierMap:
             node: The node's id.
             earlier: The map under which the ledger was last written.
         """
-        me = self.member(node)
-        if me is None or (earlier.founded, earlier.recovery) != (self.founded, self.recovery):
+        member = self.member(node)
+        is_same_history = earlier.founded == self.founded and earlier.recovery == self.recovery
+        if member is None or not is_same_history:
             return True
-        first_valid = max(me.emptied_in, me.ledger_void_until + 1)
-        return earlier.version < first_valid or earlier.version > self.version
+
+        first_valid_version = max(member.emptied_in, member.ledger_void_until + 1)
+        is_ledger_valid = first_valid_version <= earlier.version <= self.version
+        return not is_ledger_valid
 
     def member(self, node: str) -> Member | None:
+        """Return the member with this id, even if it is DOWN or LEFT; None if there is none."""
         return self._by_id.get(node)
 
     @_CachedProperty
@@ -1100,10 +1185,12 @@ class TierMap:
         return {m.id: m for m in self.members}
 
     def record(self, ref: TierRef) -> TierRecord | None:
+        """Return the record of one tier; None if its node is not in the map."""
         member = self.member(ref.node)
         return member.tier(ref.tier) if member else None
 
     def refs(self) -> Iterator[tuple[TierRef, TierRecord]]:
+        """Yield the name and the record of each tier of each member."""
         for member in self.members:
             for record in member.tiers:
                 yield TierRef(member.id, record.tier), record

@@ -90,13 +90,14 @@ class VoterAdmission:
         least: int = EMPTY_INDEX,
     ) -> None:
         self._peers = peers
-        self._timeout_s = timeout_s
-        self._since = now
-        self._answers: dict[str, LogPosition] = {}
-        self._target = EMPTY_INDEX
-        self._least = least
-        self._has_successor = False
+        self._timeout_s = timeout_s  # how long to wait for all peers, if a majority is empty
+        self._started_at = now
+        self._initial_index = least
+
         self.phase = AdmissionPhase.VOTER if admitted else AdmissionPhase.COLLECTING
+        self._answers: dict[str, LogPosition] = {}  # what each peer has reported
+        self._target_index = EMPTY_INDEX  # must be committed here before this member votes
+        self._has_successor = False  # whether a peer already belongs to a later set of voters
 
     @property
     def may_vote(self) -> bool:
@@ -104,7 +105,7 @@ class VoterAdmission:
 
     def may_lead(self, last_index: int) -> bool:
         """Whether this member may stand for election with a Raft log that ends at this index."""
-        return self.may_vote and last_index >= self._least
+        return self.may_vote and last_index >= self._initial_index
 
     @property
     def may_follow(self) -> bool:
@@ -114,14 +115,16 @@ class VoterAdmission:
     def on_answer(self, peer: str, term: int, last_index: int) -> None:
         """Record the term and last log index that a peer has reported since this member started.
 
-        They determine how far this member must catch up before it may vote. Only the peer's first
-        answer counts, unless its log was still empty then. By that answer, the peer has stopped
-        relying on anything that this member acknowledged in an earlier run.
+        They determine how far this member must catch up before it may vote.
         """
-        if self.phase is AdmissionPhase.COLLECTING and peer in self._peers:
-            known = self._answers.get(peer)
-            if known is None or known.last_index < self._least:
-                self._answers[peer] = LogPosition(term, last_index)
+        if self.phase is not AdmissionPhase.COLLECTING or peer not in self._peers:
+            return
+
+        # The first answer is enough: by then, the peer no longer relies on anything that this
+        # member acknowledged in an earlier run. It is replaced only if the peer's log was empty.
+        earlier_answer = self._answers.get(peer)
+        if earlier_answer is None or earlier_answer.last_index < self._initial_index:
+            self._answers[peer] = LogPosition(term, last_index)
 
     def on_successor(self, peer: str) -> None:
         """Record that a peer already belongs to a later set of voters than ours.
@@ -143,49 +146,70 @@ class VoterAdmission:
         That is either to adopt the peers' highest term (`Adopt`), or to record on disk that the
         member may vote (`Admit`).
         """
-        if self.phase is AdmissionPhase.CATCHING_UP:
-            return self._admit() if commit_index >= self._target else None
         if self.phase is AdmissionPhase.VOTER:
             return None
-        if len(self._answers) == len(self._peers) and self._somebody_has_the_state():
-            return self._adopt()
-        if self._majority_is_empty() and now - self._since >= self._timeout_s:
+        if self.phase is AdmissionPhase.CATCHING_UP:
+            has_caught_up = commit_index >= self._target_index
+            return self._admit() if has_caught_up else None
+
+        have_all_answered = len(self._answers) == len(self._peers)
+        if have_all_answered and self._is_initial_state_available():
+            return self._begin_catching_up()
+
+        # Let a new cluster form although a minority has not been started yet.
+        has_waited_enough = now - self._started_at >= self._timeout_s
+        if has_waited_enough and self._is_majority_empty():
             return self._admit()
         return None
 
-    def _adopt(self) -> Adopt:
+    def _begin_catching_up(self) -> Adopt:
+        """Derive from the peers' answers which term to adopt, and which log index to wait for."""
         self.phase = AdmissionPhase.CATCHING_UP
         answers = self._answers.values()
-        # With only two voters, the other one has every committed entry.
+
+        # With only two voters there is no need to wait: the other one has every committed entry.
         if len(self._peers) > 1 and not self._is_needed_for_first_election():
-            self._target = max(a.last_index for a in answers)
-        return Adopt(max((a.term for a in answers), default=0), self._target)
+            self._target_index = max(answer.last_index for answer in answers)
+
+        highest_term = max((answer.term for answer in answers), default=0)
+        return Adopt(term=highest_term, target=self._target_index)
 
     def _admit(self) -> Admit:
         self.phase = AdmissionPhase.VOTER
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
-        """Return whether a new group of voters cannot elect its first leader without our vote.
-
-        The result is False if a majority has the state from which the group's log starts, and so
-        can elect a leader alone. Voting would then be unsafe: with two of five disks lost, an
-        election may have happened that the terms and log positions first reported by the peers do
-        not show.
-        """
+        """Return whether a new group of voters cannot elect its first leader without our vote."""
         answers = self._answers.values()
-        is_new = all(a.term <= FIRST_TERM and a.last_index <= self._least for a in answers)
-        with_state = sum(a.last_index == self._least for a in answers)
-        return is_new and not self._has_successor and 2 * with_state <= len(self._peers) + 1
-
-    def _somebody_has_the_state(self) -> bool:
-        is_first = self._least == EMPTY_INDEX
-        return is_first or any(a.last_index >= self._least for a in self._answers.values())
-
-    def _majority_is_empty(self) -> bool:
-        answers = self._answers.values()
-        return (
-            self._least == EMPTY_INDEX
-            and 2 * (1 + len(answers)) > len(self._peers) + 1
-            and all(answer == LogPosition(0, EMPTY_INDEX) for answer in answers)
+        has_had_election = self._has_successor or any(
+            answer.term > FIRST_TERM or answer.last_index > self._initial_index
+            for answer in answers
         )
+        if has_had_election:
+            return False
+
+        # A majority that has the log's initial state can elect a leader alone. Voting would then be
+        # unsafe: with two of five disks lost, there may have been an election that the answers
+        # do not show.
+        ready_peers = [answer for answer in answers if answer.last_index == self._initial_index]
+        return not self._is_majority(len(ready_peers))
+
+    def _is_majority(self, count: int) -> bool:
+        """Return whether this many voters are more than half of all, including this member."""
+        return 2 * count > len(self._peers) + 1
+
+    def _is_initial_state_available(self) -> bool:
+        """Return whether the log starts from nothing, or some peer has the state it starts from."""
+        if self._initial_index == EMPTY_INDEX:
+            return True
+        return any(answer.last_index >= self._initial_index for answer in self._answers.values())
+
+    def _is_majority_empty(self) -> bool:
+        """Return whether the cluster looks new: a majority has answered, all with empty logs."""
+        if self._initial_index != EMPTY_INDEX:
+            return False
+
+        answers = self._answers.values()
+        empty_log = LogPosition(term=0, last_index=EMPTY_INDEX)
+        are_all_empty = all(answer == empty_log for answer in answers)
+        return are_all_empty and self._is_majority(len(answers) + 1)  # with this member

@@ -21,14 +21,14 @@ import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 
 from .admission import Adopt, VoterAdmission
 from .files import REJOIN, DamagedError, JournalError
-from .journal import Entry, Journal
+from .journal import Entry, Journal, index_of, term_of
 from .links import Links, OwnStatus
 from .messages import Body, PeerHello
 from .pysyncobj_setup import (
@@ -53,6 +53,23 @@ FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
 MAX_PASSED = 256  # versions in one tick; a death takes one for each report, by half of all members
 MAX_DIGESTS = 1024  # log indices whose digest is kept, to compare with slower members
 FORGOTTEN = "(forgotten)"  # stands for a vote that this member may have given and forgotten
+SILENT_HEARTBEATS = 3  # a leader that has missed this many heartbeats counts as silent
+_FIRST_SENT_INDEX = 2  # every log has the same first entry, so that one is never sent
+
+
+class _HeartbeatAck(NamedTuple):
+    """What a follower confirms when it answers a heartbeat."""
+
+    leader: str
+    term: int
+    last_index: int
+
+
+class _PeerDigest(NamedTuple):
+    """The hash of a peer's state after it has applied the log up to an index."""
+
+    log_index: int
+    digest: str
 
 
 class DivergedError(DamagedError):
@@ -159,6 +176,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     ) -> None:
         if conf.dynamicMembershipChange or conf.autoTick:
             raise ValueError("voters are fixed (H4) and the worker's own thread ticks (H18)")
+
         self._links = links
         self._journal = journal
         self._snapshots = snapshots
@@ -166,47 +184,65 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._admit = admit
         self._application = application
         self._clock = clock
-        self._prevote = PreVote(len(peers) + 1, conf.raftMinTimeout / 4, conf.raftMinTimeout)
-        self._votes_for_us: tuple[int, set[str]] = (0, set())  # a term, and the voters in it
+
+        voter_count = len(peers) + 1
+        self._prevote = PreVote(
+            voters=voter_count, retry_s=conf.raftMinTimeout / 4, valid_s=conf.raftMinTimeout
+        )
+        self._election_term = 0
+        self._votes_received: set[str] = set()  # who has voted for us in that term
         self._leader_heard_at = float("-inf")
-        self._acknowledged = ("", 0, 0)  # leader, term and index of the last answered heartbeat
-        self._acknowledged_at = 0.0
+        self._last_heartbeat_ack: _HeartbeatAck | None = None
+        self._last_heartbeat_ack_at = 0.0
+
+        # The results of applying the log. The driver empties `passed` and `barriers`.
         self.state: S = application.initial
-        self.passed: deque[S] = deque(maxlen=MAX_PASSED)  # states before it; the owner takes them
-        self.barriers: list[bytes] = []  # the keys of applied barriers; likewise
+        self.passed: deque[S] = deque(maxlen=MAX_PASSED)  # the states before the current one
+        self.barriers: list[bytes] = []  # the keys of applied barriers
         self.failed_frames = 0
-        self.digests = Digests(len(peers) + 1)
-        others = [Node(peer) for peer in sorted(peers)]
-        super().__init__(Node(node_id), others, conf, transport=links)
+        self.digests = Digests(voter_count)
+
+        self._start_library(node_id, peers, conf, first_request_id)
+
+    def _start_library(
+        self, node_id: str, peers: frozenset[str], conf: SyncObjConf, first_request_id: int
+    ) -> None:
+        """Initialize pysyncobj with our log and snapshot, and connect it to our transport."""
+        other_nodes = [Node(peer) for peer in sorted(peers)]
+        super().__init__(Node(node_id), other_nodes, conf, transport=self._links)
         self._replace_components(first_request_id)
         self._load_snapshot()
-        links.status = self._status
-        links.on_hello = self._on_hello
-        links.on_new_session = admission.forget_answers
-        links.on_successor = admission.on_successor
+
+        self._links.status = self._status
+        self._links.on_hello = self._on_hello
+        self._links.on_new_session = self._admission.forget_answers
+        self._links.on_successor = self._admission.on_successor
+
         if not peers:
-            self._SyncObj__raftElectionDeadline = 0.0
+            self._SyncObj__raftElectionDeadline = 0.0  # A sole voter elects itself at once.
 
     def _replace_components(self, first_request_id: int) -> None:
-        """Replace pysyncobj's log, snapshot store and wake-up pipe with our own.
-
-        The term, the vote and the commit index are restored from our log. Commands forwarded to the
-        leader are numbered from ``first_request_id``, so that no id repeats after a restart.
-        """
+        """Replace pysyncobj's wake-up pipe, snapshot store and log with our own."""
         close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
         self._SyncObj__pipeNotifier = NullNotifier()
+
         # H6. The library counts request ids from zero in every process:
         #   1. A follower forwards a command to the leader as request 1, and restarts.
         #   2. It forwards another command, again as request 1. That one is lost.
         #   3. The leader's answer to the first arrives, and the second is reported as committed.
-        # Our ids start from the session, which only grows.
+        # Our first id is higher at each start.
         self._SyncObj__commandsLocalCounter = first_request_id
+
         self._SyncObj__serializer = self._snapshots
         self._SyncObj__needLoadDumpFile = False
-        journal = self._SyncObj__raftLog = self._journal
+
+        journal = self._journal
+        self._SyncObj__raftLog = journal
         if len(journal) == 0:
             journal.add(*FIRST_ENTRY)
             journal.sync()
+
+        # Restore what the previous process had stored.
         self._SyncObj__raftCurrentTerm = max(journal.getCurrentTerm(), journal.last_term)
         self._SyncObj__votedForNodeId = journal.getVotedForNodeId()
         self._SyncObj__raftCommitIndex = journal.getRaftCommitIndex()
@@ -234,41 +270,43 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         return self._SyncObj__raftCommitIndex
 
     def hears_leader(self) -> bool:
-        # Three heartbeats are shorter than any election timeout. So the first to ask is not refused
-        # by a member that heard the leader a moment later (both would then stand at once).
-        return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
+        """Return whether this member has heard from a leader within the last few heartbeats."""
+        # That period is shorter than any election timeout. So the first member to ask for votes is
+        # not refused by one that heard the leader a moment later; both would then stand at once.
+        silence_s = self._clock() - self._leader_heard_at
+        return bool(silence_s < SILENT_HEARTBEATS * self.conf.appendEntriesPeriod)
 
     def has_quorum(self, now: float) -> bool:
         """Return whether a Raft leader has recently been in contact with a majority.
 
-        A leader counts the peers that have answered within ``leaderFallbackTimeout``, and a
-        follower checks that it has heard the leader in that time. Being the leader proves nothing:
-        a partitioned leader keeps its role until it steps down (hazard H14).
+        A follower checks that it has heard the leader. The leader counts the peers that have
+        answered, because even a partitioned leader keeps its role for a while (hazard H14).
         """
         if self.leader_id is None:
             return False
-        since = now - self.conf.leaderFallbackTimeout
+
+        cutoff = now - self.conf.leaderFallbackTimeout
         if not self.is_leader:
-            return bool(self._leader_heard_at > since)
-        heard = sum(at > since for at in self._SyncObj__lastResponseTime.values())
-        return bool(2 * (1 + heard) > len(self.otherNodes) + 1)
+            return bool(self._leader_heard_at > cutoff)
+
+        response_times = self._SyncObj__lastResponseTime.values()
+        responsive_peers = len([time for time in response_times if time > cutoff])
+        voter_count = len(self.otherNodes) + 1
+        return 2 * (responsive_peers + 1) > voter_count  # The leader counts itself.
 
     def pause_s(self) -> float:
-        """Return how many seconds to sleep if no message arrives.
-
-        The result is 0 while entries wait for their sync. Otherwise a leader sleeps until its next
-        heartbeat, a follower until it considers the leader silent, and a member without a leader
-        for the library's tick period.
-        """
+        """Return how many seconds the event loop may sleep if no message arrives."""
         if not self._journal.is_synced():
-            return 0.0
+            return 0.0  # The next tick must sync the new entries.
+
         if self.is_leader:
-            due = self._SyncObj__newAppendEntriesTime
+            wake_at = self._SyncObj__newAppendEntriesTime  # the next heartbeat
         elif self.hears_leader():
-            due = self._leader_heard_at + 3 * self.conf.appendEntriesPeriod
+            # Wake up when the leader would count as silent.
+            wake_at = self._leader_heard_at + SILENT_HEARTBEATS * self.conf.appendEntriesPeriod
         else:
             return float(self.conf.autoTickPeriod)
-        return max(0.0, due - self._clock())
+        return max(0.0, wake_at - self._clock())
 
     # --- ticks, messages and links ----------------------------------------------------------------
 
@@ -289,59 +327,72 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         super().doTick(timeToWait)
 
     def _advance_admission(self) -> None:
-        while step := self._admission.decide(self.commit_index, self._clock()):
+        """Take the steps that are due before a member that started with an empty disk may vote."""
+        while True:
+            step = self._admission.decide(self.commit_index, self._clock())
+            if step is None:
+                return
+
             if isinstance(step, Adopt):
+                # We may have voted in this term before the disk was lost, so must not vote again.
                 term = max(step.term, self.term)
-                self._SyncObj__setCurrentTerm(term, FORGOTTEN if term else None)
+                voted_for = FORGOTTEN if term else None
+                self._SyncObj__setCurrentTerm(term, voted_for)
             else:
                 self._admit()
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Body) -> None:
-        to_library = super()._SyncObj__onMessageReceived
+        """Handle a peer's message ourselves, pass it to pysyncobj, or drop it if a guard fails."""
+        pass_to_library = super()._SyncObj__onMessageReceived
         match message["type"]:
             case "pre_vote":
                 self._on_pre_vote(node, message)
             case "pre_vote_answer":
                 self._on_pre_vote_answer(node, message)
             case "request_vote" if self._admission.may_vote:
-                to_library(node, message)
+                pass_to_library(node, message)
             case "response_vote" if self._record_vote(node, message["term"]):
-                to_library(node, message)
+                pass_to_library(node, message)
             case "append_entries" if self._admission.may_follow:
                 self._on_append_entries(node, message)
             case "next_node_idx":
                 self._on_next_node_idx(node, message)
             case "apply_command" if is_append(message["command"]):  # no change of members (H4)
-                to_library(node, message)
+                pass_to_library(node, message)
             case "apply_command_response":
-                to_library(node, message)
+                pass_to_library(node, message)
 
     def _SyncObj__onNodeConnected(self, node: Node) -> None:
+        """Forget what was acknowledged on the previous connection to this peer."""
         super()._SyncObj__onNodeConnected(node)
-        self._acknowledged_at = float("-inf")  # acknowledgements on the old link may be lost
+        self._last_heartbeat_ack_at = float("-inf")  # Our last acknowledgement may have been lost.
+
         if self.is_leader:
-            # H9. The peer may have lost its disk since its last link:
+            # H9. The peer may have lost its disk since its last connection:
             #   1. A, the leader of five, appends an entry. B acknowledges it.
             #   2. B's disk is replaced, and B starts again, empty.
             #   3. C acknowledges the entry. A counts three copies and commits, but two exist.
-            # So a new link starts from nothing. A peer acknowledges again what it still has.
+            # So the peer must acknowledge again what it still has.
             self._SyncObj__raftMatchIndex[node] = 0
             self._SyncObj__raftNextIndex[node] = self._journal.last_index + 1
 
     def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
+        """Stop sending the peer a snapshot. If it is the leader, fail the commands sent to it."""
         super()._SyncObj__onNodeDisconnected(node)
         self._snapshots.cancelTransmisstion(node)
+
         # H7. The library fails a forwarded command only when the leader changes:
         #   1. A follower forwards a command, and the connection breaks before it arrives.
         #   2. The connection comes back, and the leader is still the same.
-        #   3. No answer ever comes, and the caller waits for good.
+        #   3. No answer ever comes, and the caller waits forever.
         if node == self._SyncObj__raftLeader:
             self._SyncObj__onLeaderChanged()
 
     def _SyncObj__onLeaderChanged(self) -> None:
         """Fail the commands that are on their way to the leader."""
-        waiting, self._SyncObj__commandsWaitingReply = self._SyncObj__commandsWaitingReply, {}
-        for _, callback in sorted(waiting.items()):
+        callbacks_by_request = self._SyncObj__commandsWaitingReply
+        self._SyncObj__commandsWaitingReply = {}
+        for _, callback in sorted(callbacks_by_request.items()):
             call_back(callback, None, FAIL_REASON.LEADER_CHANGED)
 
     def _on_hello(self, peer: str, hello: PeerHello) -> None:
@@ -349,12 +400,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self.digests.record_peer(peer, hello.applied, hello.digest)
 
     def _status(self) -> OwnStatus:
+        """Return what this member reports about its log and state in its keep-alive messages."""
         return OwnStatus(
-            self.term,
-            self._journal.last_index,
-            self.raftLastApplied,
-            self._application.digest(self.state),
-            self._application.founded(self.state),
+            term=self.term,
+            last_index=self._journal.last_index,
+            applied=self.raftLastApplied,
+            digest=self._application.digest(self.state),
+            founded=self._application.founded(self.state),
         )
 
     # H4. The library changes its members when such an entry is appended, and takes a second change
@@ -371,69 +423,80 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- elections --------------------------------------------------------------------------------
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Whether to stand for election now. The library asks once the timeout has passed."""
+        """Return whether to stand for election now.
+
+        pysyncobj calls this once the election timeout has passed, and stands if the result is True.
+        """
         if not self._admission.may_lead(self._journal.last_index):
             return False
-        now = self._clock()
-        # The library would stand at once:
+
+        # Standing at once would let one member disrupt the others:
         #   1. A member is cut off. At each timeout it raises its term, and gets no votes.
         #   2. It comes back with a term far above that of the healthy leader.
         #   3. The leader sees that term and steps down. Nothing is decided until the next election.
-        # So a member first asks whether the others would vote for it, which changes no term. Those
-        # that hear a leader say no (Ongaro's thesis, 9.6).
+        # So a member first asks whether the others would vote for it (a pre-vote), which changes no
+        # term. Those that hear a leader say no (Ongaro's thesis, 9.6).
+        now = self._clock()
         if self._prevote.has_won(now):
             return True
         if self._prevote.begins_round(now):
-            for node in self.otherNodes:
-                self._links.send(
-                    node,
-                    {
-                        "type": "pre_vote",
-                        "round": self._prevote.round,
-                        "last_log_index": self._journal.last_index,
-                        "last_log_term": self._journal.last_term,
-                    },
-                )
+            self._send_pre_votes()
         return False
 
+    def _send_pre_votes(self) -> None:
+        """Ask every peer whether it would vote for this member in an election."""
+        for node in self.otherNodes:
+            request = {
+                "type": "pre_vote",
+                "round": self._prevote.round,
+                "last_log_index": self._journal.last_index,
+                "last_log_term": self._journal.last_term,
+            }
+            self._links.send(node, request)
+
     def _on_pre_vote(self, node: Node, message: Body) -> None:
-        granted = self._would_vote(message)
-        if granted:
-            self._give_way()
-        self._links.send(
-            node,
-            {
-                "type": "pre_vote_answer",
-                "round": message["round"],
-                "term": self.term,
-                "granted": granted,
-            },
-        )
+        """Answer a peer that asks whether we would vote for it in an election."""
+        would_vote = self._would_vote(message)
+        if would_vote:
+            self._postpone_own_candidacy()
+
+        answer = {
+            "type": "pre_vote_answer",
+            "round": message["round"],
+            "term": self.term,
+            "granted": would_vote,
+        }
+        self._links.send(node, answer)
 
     def _would_vote(self, message: Body) -> bool:
-        own_log = (self._journal.last_term, self._journal.last_index)
-        return bool(
-            self._admission.may_vote
-            and not self.is_leader
-            and not self.hears_leader()
-            and (message["last_log_term"], message["last_log_index"]) >= own_log
-        )
+        """Return whether we have no leader, and the sender's log is at least as recent as ours."""
+        if not self._admission.may_vote or self.is_leader or self.hears_leader():
+            return False
 
-    def _give_way(self) -> None:
-        """Postpone our own candidacy in favour of another member's.
+        end_of_own_log = (self._journal.last_term, self._journal.last_index)
+        end_of_peer_log = (message["last_log_term"], message["last_log_index"])
+        return end_of_peer_log >= end_of_own_log
+
+    def _postpone_own_candidacy(self) -> None:
+        """Wait a little before standing for election, because another member is about to.
 
         Two simultaneous candidates split the votes and lose an election timeout. The delay is
         random, so that two members that asked each other do not collide again.
         """
-        spread = self._SyncObj__generateRaftTimeout() - self.conf.raftMinTimeout
-        deadline = self._clock() + (spread + self.conf.appendEntriesPeriod) / 4
+        jitter_s = self._SyncObj__generateRaftTimeout() - self.conf.raftMinTimeout
+        delay_s = (jitter_s + self.conf.appendEntriesPeriod) / 4
+        deadline = self._clock() + delay_s
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, deadline)
 
     def _on_pre_vote_answer(self, node: Node, message: Body) -> None:
-        if self.is_leader or self.hears_leader() or message["round"] != self._prevote.round:
+        """Record a peer's answer to our question whether it would vote for us."""
+        has_leader = self.is_leader or self.hears_leader()
+        is_outdated = message["round"] != self._prevote.round
+        if has_leader or is_outdated:
             return
+
         if message["term"] > self.term and self._admission.may_vote:
-            self._step_down(message["term"])  # so that our next term is a new one
+            self._step_down(message["term"])  # Our election must use a term that is still unused.
         if message["granted"]:
             self._prevote.granted(node.id, message["round"])
 
@@ -442,12 +505,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
 
         The library counts messages, not voters, so duplicates must be filtered out here.
         """
-        if self._votes_for_us[0] != self.term:
-            self._votes_for_us = (self.term, set())
-        voters = self._votes_for_us[1]
-        if term != self.term or voter.id in voters:
+        if self._election_term != self.term:
+            self._election_term = self.term
+            self._votes_received = set()
+
+        if term != self.term or voter.id in self._votes_received:
             return False
-        voters.add(voter.id)
+        self._votes_received.add(voter.id)
         return True
 
     def _step_down(self, term: int) -> None:
@@ -464,47 +528,60 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- leading ----------------------------------------------------------------------------------
 
     def _on_next_node_idx(self, node: Node, message: Body) -> None:
-        """Handle a follower's answer to append_entries.
-
-        The answer is an acknowledgement, or a reset, which asks the leader to go back in the log.
-        """
+        """Handle a follower's answer to append_entries, unless it belongs to another term."""
         if message["term"] > self.term:
             if self._admission.may_vote:
                 self._step_down(message["term"])
                 self._postpone_election()
             return
-        match = self._SyncObj__raftMatchIndex
-        upcoming = self._SyncObj__raftNextIndex
+
         # H1. The library's acknowledgements carry no term. With five members:
         #   1. A leads. Some entries reach only B, whose acknowledgements are delayed.
         #   2. C is elected, and replaces those entries in A's log.
         #   3. A is elected again. It appends new entries at the same indices, which reach only D.
         #   4. B's old acknowledgements arrive. A counts A, D and B, and commits the new entries.
         #   5. A and D die. B, C and E go on without entries that were committed.
-        if message["term"] != self.term or not self.is_leader or node not in match:
+        is_for_our_leadership = self.is_leader and message["term"] == self.term
+        if not is_for_our_leadership or node not in self._SyncObj__raftMatchIndex:
             return
-        index = message["next_node_idx"] - 1
-        if message["success"] and index <= self._journal.last_index:
-            match[node] = max(match[node], index)
-            upcoming[node] = max(upcoming[node], index + 1)
-        elif message["reset"]:
+
+        self._update_follower_progress(node, message)
+        self._SyncObj__lastResponseTime[node] = self._clock()
+
+    def _update_follower_progress(self, follower: Node, answer: Body) -> None:
+        """Update how much of our log a follower has, and which entry to send it next.
+
+        The answer is an acknowledgement, or a reset, which asks the leader to go back in the log.
+        """
+        match_index = self._SyncObj__raftMatchIndex
+        next_index = self._SyncObj__raftNextIndex
+        requested_index = answer["next_node_idx"]
+        acknowledged_index = requested_index - 1
+
+        if answer["success"] and acknowledged_index <= self._journal.last_index:
+            match_index[follower] = max(match_index[follower], acknowledged_index)
+            next_index[follower] = max(next_index[follower], requested_index)
+        elif answer["reset"]:
             # H5. The library obeys the last reset that arrives:
-            #   1. A follower has a divergent tail, and lacks several batches. All are sent at once.
+            #   1. A follower has a divergent tail, and is several batches behind. All are sent.
             #   2. The first batch conflicts with its tail, so it asks to go back.
             #   3. The others begin beyond its log, so it asks to go on from the end of that log.
-            #   4. That undoes step 2. The same batches are sent and refused for ever.
+            #   4. That undoes step 2. The same batches are sent and refused forever.
             # So a reset never moves forward, nor below what the follower has acknowledged.
-            upcoming[node] = max(min(upcoming[node], index + 1), match[node] + 1, 2)
-            self._SyncObj__newAppendEntriesTime = 0.0  # try again at the next tick
-        self._SyncObj__lastResponseTime[node] = self._clock()
+            lowest_index = max(match_index[follower] + 1, _FIRST_SENT_INDEX)
+            earlier_index = min(next_index[follower], requested_index)
+            next_index[follower] = max(earlier_index, lowest_index)
+            self._SyncObj__newAppendEntriesTime = 0.0  # Try again at the next tick.
 
     # --- following --------------------------------------------------------------------------------
 
     def _on_append_entries(self, leader: Node, message: Body) -> None:
+        """Handle a leader's message: log entries, a heartbeat, or a chunk of a snapshot."""
         if message["term"] < self.term:
-            self._answer_leader(leader, 1)  # our term tells it that it was deposed
+            self._send_answer(leader, next_index=1)  # Our term tells it that it no longer leads.
             return
         self._follow(leader, message)
+
         if "prevLogIdx" in message:
             self._on_entries(leader, message)
         elif message["serialized"] is not None:
@@ -513,73 +590,92 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 self._on_snapshot(leader, snapshot)
 
     def _follow(self, leader: Node, message: Body) -> None:
+        """Accept the message's sender as the leader, and restart the election timer."""
         self._postpone_election()
         self._leader_heard_at = self._clock()
+
         if message["term"] > self.term:
             self._SyncObj__setCurrentTerm(message["term"], None)
         if self._SyncObj__raftLeader != leader:
             self._SyncObj__onLeaderChanged()
+
         self._SyncObj__raftLeader = leader
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__leaderCommitIndex = message["commit_index"]
 
     def _on_entries(self, leader: Node, message: Body) -> None:
-        """Raft's AppendEntries. Without entries it is a heartbeat."""
+        """Handle Raft's AppendEntries: store the entries if they continue our log.
+
+        Otherwise ask the leader to resend from an earlier index. A heartbeat has no entries.
+        """
         journal = self._journal
-        prev = message["prevLogIdx"]
         entries = message["entries"]
-        if prev is None or prev > journal.last_index:
-            self._answer_leader(leader, journal.last_index + 1, reset=True)
+        previous_index = message["prevLogIdx"]  # the index of the entry before the first one sent
+
+        if previous_index is None or previous_index > journal.last_index:
+            self._send_answer(leader, next_index=journal.last_index + 1, reset=True)
             return
-        if entries and entries[0][1] != prev + 1:
+        if entries and index_of(entries[0]) != previous_index + 1:
+            return  # The message is malformed.
+
+        if previous_index < journal.first_index:
+            # Skip the entries that we have trimmed. They were committed, so every leader has them.
+            skipped = min(journal.first_index - previous_index, len(entries))
+            entries = entries[skipped:]
+            previous_index += skipped
+        elif journal.term_at(previous_index) != message["prevLogTerm"]:
+            self._raise_if_committed(previous_index)
+            self._send_answer(leader, next_index=self._start_of_term(previous_index), reset=True)
             return
-        if prev < journal.first_index:
-            # Trimmed entries were committed, so they are the same in every leader's log.
-            entries = entries[journal.first_index - prev :]
-            prev = min(journal.first_index, prev + len(message["entries"]))
-        elif journal.term_at(prev) != message["prevLogTerm"]:
-            self._refuse_if_committed(prev)
-            self._answer_leader(leader, self._start_of_term(prev), reset=True)
-            return
-        self._merge(entries)
-        verified = prev + len(entries)
+
+        self._accept_entries(leader, entries, previous_index, message["commit_index"])
+
+    def _accept_entries(
+        self, leader: Node, entries: list[Entry], previous_index: int, leader_commit_index: int
+    ) -> None:
+        """Store, commit and acknowledge entries. Our log matches up to ``previous_index``."""
+        self._merge_entries(entries)
+        verified_index = previous_index + len(entries)
+
         # H2. The library takes the leader's commit index from any message, up to the end of its own
         # log, whether that log was compared or not:
         #   1. A leads, is cut off, and appends entries that nobody else gets.
         #   2. B is elected, commits other entries at those indices, and trims its log.
         #   3. A is back. B begins to send a snapshot, whose first chunk carries B's commit index.
         #   4. A commits and applies its own entries, which the cluster never had.
-        # So the commit index moves only as far as this very message has verified the log. For a
-        # snapshot that is its own index, once it is whole and on the disk.
-        self._advance_commit(min(message["commit_index"], verified))
-        if entries or self._should_answer_heartbeat((leader.id, self.term, verified)):
-            self._answer_leader(leader, verified + 1, success=True)
+        # So the commit index moves only as far as this very message has verified the log.
+        self._advance_commit(min(leader_commit_index, verified_index))
 
-    def _merge(self, entries: list[Entry]) -> None:
-        """Add the leader's entries to our Raft log, and sync the log to disk.
+        ack = _HeartbeatAck(leader=leader.id, term=self.term, last_index=verified_index)
+        if entries or self._should_answer_heartbeat(ack):
+            self._send_answer(leader, next_index=verified_index + 1, success=True)
 
-        Entries that we already have are skipped. If one of ours has the same index but another
-        term, the log is first truncated from there.
-        """
+    def _merge_entries(self, entries: list[Entry]) -> None:
+        """Add the leader's entries to our Raft log, and sync the log to disk."""
         journal = self._journal
-        # H3. The library cuts off all that follows prevLogIdx, and then appends the batch:
+
+        # H3. The library cuts off everything after the entry before the batch, and then appends:
         #   1. B has asked more than once to go back. A sends the batches, and B stores them all.
-        #   2. One of the old resets reaches A only now, so A sends the batches again.
+        #   2. One of the old requests reaches A only now, so A sends the batches again.
         #   3. B's acknowledgements arrive, and A commits all the entries.
         #   4. The first repeated batch arrives, and B cuts off all later entries.
         #   5. A dies. B and C go on without entries that were committed.
         # So we skip the entries that we have, and cut only from one whose term differs.
-        known = 0
+        already_stored = 0
         for _, index, term in entries:
             if index > journal.last_index or journal.term_at(index) != term:
                 break
-            known += 1
-        new = entries[known:]
-        if new and new[0][1] <= journal.last_index:
-            self._refuse_if_committed(new[0][1])
-            journal.deleteEntriesFrom(new[0][1] - journal.first_index)
-        journal.extend(new)
-        journal.sync()  # before they are acknowledged (H10)
+            already_stored += 1
+        new_entries = entries[already_stored:]
+
+        if new_entries:
+            first_new_index = index_of(new_entries[0])
+            if first_new_index <= journal.last_index:  # It conflicts with one of our entries.
+                self._raise_if_committed(first_new_index)
+                journal.deleteEntriesFrom(first_new_index - journal.first_index)
+
+        journal.extend(new_entries)
+        journal.sync()  # Entries must be durable before they are acknowledged (H10).
 
     def _start_of_term(self, index: int) -> int:
         """Return the index of the first uncommitted entry in the same term as entry ``index``.
@@ -591,7 +687,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             index -= 1
         return index
 
-    def _refuse_if_committed(self, index: int) -> None:
+    def _raise_if_committed(self, index: int) -> None:
+        """Raise DivergedError if an entry that differs from the leader's is committed here."""
         if index <= self.commit_index:
             raise DivergedError(
                 f"entry {index} is committed here ({self.commit_index}) and differs from the "
@@ -603,33 +700,36 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._SyncObj__raftCommitIndex = index
             self._journal.setRaftCommitIndex(index)
 
-    def _should_answer_heartbeat(self, acknowledged: tuple[str, int, int]) -> bool:
+    def _should_answer_heartbeat(self, ack: _HeartbeatAck) -> bool:
         """Decide whether to acknowledge a heartbeat, and if so, record the acknowledgement.
 
         An acknowledgement that the leader already has is repeated only occasionally, to show that
         this member is alive.
         """
         now = self._clock()
-        again_at = self._acknowledged_at + self.conf.leaderFallbackTimeout / 3
-        if acknowledged == self._acknowledged and now < again_at:
+        repeat_at = self._last_heartbeat_ack_at + self.conf.leaderFallbackTimeout / 3
+        if ack == self._last_heartbeat_ack and now < repeat_at:
             return False
-        self._acknowledged = acknowledged
-        self._acknowledged_at = now
+
+        self._last_heartbeat_ack = ack
+        self._last_heartbeat_ack_at = now
         return True
 
-    def _answer_leader(
+    def _send_answer(
         self, leader: Node, next_index: int, *, reset: bool = False, success: bool = False
     ) -> None:
-        self._links.send(
-            leader,
-            {
-                "type": "next_node_idx",
-                "next_node_idx": next_index,
-                "reset": reset,
-                "success": success,
-                "term": self.term,
-            },
-        )
+        """Tell the leader which log index we need next.
+
+        ``success`` acknowledges all earlier entries. ``reset`` asks the leader to go back there.
+        """
+        answer = {
+            "type": "next_node_idx",
+            "next_node_idx": next_index,
+            "reset": reset,
+            "success": success,
+            "term": self.term,
+        }
+        self._links.send(leader, answer)
 
     # --- applying ---------------------------------------------------------------------------------
 
@@ -638,41 +738,49 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         """Propose a frame to the log. This body runs on every member once the frame is committed.
 
         This is the only replicated method. A frame is one byte for its kind, followed by the
-        application's command or a barrier's key.
+        application's command, or by the key of a barrier (a no-op that a node waits for).
         """
-        if frame[:1] == BARRIER:
-            self.barriers.append(frame[1:])
-        else:
-            before, self.state = self.state, self._application.apply(self.state, frame[1:])
-            if self._application.version(self.state) != self._application.version(before):
-                self.passed.append(before)
+        kind = frame[:1]
+        payload = frame[1:]
+        if kind == BARRIER:
+            self.barriers.append(payload)
+            return
+
+        previous_state = self.state
+        self.state = self._application.apply(previous_state, payload)
+        if self._application.version(self.state) != self._application.version(previous_state):
+            self.passed.append(previous_state)
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Apply the committed entries. Returns whether a leader should send a heartbeat now."""
-        applied = self.raftLastApplied
-        count = max(0, self.commit_index - applied)
-        pending = self._SyncObj__getEntries(applied + 1, count)
+        """Apply the committed entries, and return whether a leader should send a heartbeat now."""
+        last_applied = self.raftLastApplied
+        unapplied_count = max(0, self.commit_index - last_applied)
+        entries = self._SyncObj__getEntries(last_applied + 1, unapplied_count)
+
         # H13. The library counts an entry as applied only after its method and its callbacks have
-        # returned. If the method raises, it is tried again at every tick, on every member, and no
-        # later entry is ever applied. If a callback raises, the proposer alone applies the entry a
-        # second time. Here neither can raise: see `_apply` and `call_back`.
-        for command, index, term in pending:
-            result = self._apply(command, index)
+        # returned. If the method raises, it is retried forever, and no later entry is applied. If a
+        # callback raises, the proposer alone applies the entry twice. So we let neither raise.
+        for command, index, term in entries:
+            result = self._apply_command(command, index)
             self._SyncObj__raftLastApplied = index
             self.digests.record_own(index, self._application.digest(self.state))
-            for proposed_in, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
-                if proposed_in == term:
-                    call_back(callback, result, FAIL_REASON.SUCCESS)
-                else:
-                    call_back(callback, None, FAIL_REASON.DISCARDED)
-        return bool(pending) and not self.conf.appendEntriesUseBatch
 
-    def _apply(self, command: bytes, index: int) -> Any:
-        if command[:1] != REGULAR:  # no-ops; there are no membership or version changes (H4)
-            return None
+            for proposal_term, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
+                if proposal_term == term:
+                    call_back(callback, result, FAIL_REASON.SUCCESS)
+                else:  # Another leader's entry has replaced the proposal.
+                    call_back(callback, None, FAIL_REASON.DISCARDED)
+
+        return bool(entries) and not self.conf.appendEntriesUseBatch
+
+    def _apply_command(self, command: bytes, index: int) -> Any:
+        """Run a committed entry's command, and return its result; None if it raises."""
+        if not command.startswith(REGULAR):
+            return None  # It is a no-op. We never change members or code versions in the log (H4).
+
         try:
             return self._SyncObj__doApplyCommand(command)
-        except Exception:  # raising here would wedge every member for ever
+        except Exception:  # Raising here would block the log on every member forever.
             self.failed_frames += 1
             log.critical("entry %d failed, on every member alike", index, exc_info=True)
             return None
@@ -682,17 +790,25 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     def _SyncObj__tryLogCompaction(self) -> None:
         """Compact a long Raft log: write a durable snapshot, and only then trim it (hazard H8)."""
         journal = self._journal
-        is_forced = self._SyncObj__forceLogCompaction
-        if len(journal) <= self.conf.logCompactionMinEntries and not is_forced:
+        is_long = len(journal) > self.conf.logCompactionMinEntries
+        if not is_long and not self._SyncObj__forceLogCompaction:
             return
         self._SyncObj__forceLogCompaction = False
-        at = self.raftLastApplied - journal.first_index
-        if at < 2:  # a trimmed log starts with two entries: nothing before them
-            return
+
+        # The trimmed log starts with the last applied entry and the one before it.
+        last_applied_position = self.raftLastApplied - journal.first_index
+        first_kept_position = last_applied_position - 1
+        if first_kept_position <= 0:
+            return  # There is nothing to trim.
+
         journal.sync()
-        state = self._application.encode(self.state)
-        self._snapshots.write(Snapshot(state, journal[at], journal[at - 1]))
-        journal.deleteEntriesTo(at - 1)
+        snapshot = Snapshot(
+            state=self._application.encode(self.state),
+            last=journal[last_applied_position],
+            previous=journal[first_kept_position],
+        )
+        self._snapshots.write(snapshot)
+        journal.deleteEntriesTo(first_kept_position)
 
     def _on_snapshot(self, leader: Node, snapshot: Snapshot) -> None:
         """Install a snapshot from the leader if it is ahead of our commits, and acknowledge it.
@@ -708,22 +824,26 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 return
             self._snapshots.write(snapshot)
             self._restore(snapshot, state)
-        self._answer_leader(leader, snapshot.index + 1, success=True)
+
+        self._send_answer(leader, next_index=snapshot.index + 1, success=True)
 
     def _load_snapshot(self) -> None:
-        """Restore the state from the snapshot on disk at startup.
+        """Restore the state from the snapshot on disk at startup, if there is one.
 
         Raises:
             DamagedError: The snapshot is unreadable, or entries between it and the log are missing.
         """
         snapshot = self._snapshots.read()
-        first = self._journal.first_index
-        if first > (1 if snapshot is None else snapshot.previous[1]):
+
+        required_entry = FIRST_ENTRY if snapshot is None else snapshot.previous
+        first_index = self._journal.first_index
+        if first_index > index_of(required_entry):
             raise DamagedError(
-                f"the log starts at entry {first}, its snapshot is missing; {REJOIN}"
+                f"the log starts at entry {first_index}, its snapshot is missing; {REJOIN}"
             )
         if snapshot is None:
             return
+
         try:
             state = self._application.decode(snapshot.state)
         except ValueError as error:
@@ -731,25 +851,38 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._restore(snapshot, state)
 
     def _restore(self, snapshot: Snapshot, state: S) -> None:
-        """Set state and log from a durable snapshot."""
+        """Continue from a snapshot that is on disk, and from its decoded ``state``."""
+        self._trim_log_to(snapshot)
+        self.state = state
+        self._SyncObj__raftLastApplied = snapshot.index
+        self._advance_commit(snapshot.index)
+
+        # The snapshot does not show whether our own proposals are among the entries it covers.
+        proposals_by_index = self._SyncObj__commandsWaitingCommit
+        covered_indices = [index for index in proposals_by_index if index <= snapshot.index]
+        for index in covered_indices:
+            for _, callback in proposals_by_index.pop(index):
+                call_back(callback, None, FAIL_REASON.UNKNOWN_OUTCOME)
+
+    def _trim_log_to(self, snapshot: Snapshot) -> None:
+        """Make the log start with the snapshot's last two entries, and keep valid later ones."""
         journal = self._journal
-        at = snapshot.index - journal.first_index
-        holds_it = at < len(journal) and journal[at][1:] == snapshot.last[1:]
+        position = snapshot.index - journal.first_index
+        has_last_entry = (
+            position < len(journal)
+            and index_of(journal[position]) == snapshot.index
+            and term_of(journal[position]) == term_of(snapshot.last)
+        )
+        if has_last_entry and position == 1:
+            return  # The log already starts there.
+
         # H8. The library clears a log that does not begin where its snapshot ends:
         #   1. B and C acknowledge an entry. A commits it, and dies before they know that.
         #   2. B and C write snapshots, which end before the entry, and crash before the trim.
         #   3. They start again, clear their logs, and go on without the committed entry.
-        # So later entries are kept whenever the log holds the snapshot's last one.
-        kept = journal[at + 1 :] if holds_it else []
-        if not (holds_it and at == 1):
-            journal.replace([snapshot.previous, snapshot.last, *kept])
-        self.state = state
-        self._SyncObj__raftLastApplied = snapshot.index
-        self._advance_commit(snapshot.index)
-        waiting = self._SyncObj__commandsWaitingCommit
-        for index in [index for index in waiting if index <= snapshot.index]:
-            for _, callback in waiting.pop(index):
-                call_back(callback, None, FAIL_REASON.UNKNOWN_OUTCOME)
+        # So later entries are kept whenever the log has the snapshot's last one.
+        later_entries = journal[position + 1 :] if has_last_entry else []
+        journal.replace([snapshot.previous, snapshot.last, *later_entries])
 
 
 @dataclass(slots=True)
@@ -771,11 +904,14 @@ class PreVote:
 
         If so, those answers are cleared, so that they start only one election.
         """
-        won = 2 * (1 + len(self._granted)) > self.voters
-        if won and (self.voters == 1 or now - self._asked_at <= self.valid_s):
-            self._granted.clear()
-            return True
-        return False
+        supporters = len(self._granted) + 1  # including this member
+        has_majority = 2 * supporters > self.voters
+        are_answers_recent = self.voters == 1 or now - self._asked_at <= self.valid_s
+        if not (has_majority and are_answers_recent):
+            return False
+
+        self._granted.clear()
+        return True
 
     def begins_round(self, now: float) -> bool:
         """Return whether it is time to ask the peers again if they would vote for this member.
@@ -805,9 +941,9 @@ class Digests:
 
     def __init__(self, voters: int) -> None:
         self._voters = voters
-        self._ours: OrderedDict[int, str] = OrderedDict()
-        self._theirs: dict[str, tuple[int, str]] = {}
-        self._differing: set[str] = set()
+        self._own_digests: OrderedDict[int, str] = OrderedDict()
+        self._peer_digests: dict[str, _PeerDigest] = {}  # the latest of each peer
+        self._differing_peers: set[str] = set()
         self.mismatches = 0
 
     def record_own(self, index: int, digest: str) -> None:
@@ -815,11 +951,12 @@ class Digests:
 
         Raises DigestError if a majority of the voters has a different hash.
         """
-        self._ours[index] = digest
-        if len(self._ours) > MAX_DIGESTS:
-            self._ours.popitem(last=False)
-        for peer, (theirs_at, _) in list(self._theirs.items()):
-            if theirs_at == index:
+        self._own_digests[index] = digest
+        if len(self._own_digests) > MAX_DIGESTS:
+            self._own_digests.popitem(last=False)
+
+        for peer, reported in self._peer_digests.items():
+            if reported.log_index == index:
                 self._compare(peer)
 
     def record_peer(self, peer: str, index: int, digest: str) -> None:
@@ -827,23 +964,33 @@ class Digests:
 
         Raises DigestError if a majority of the voters differs from this member.
         """
-        if self._theirs.get(peer) != (index, digest):
-            self._theirs[peer] = (index, digest)
+        reported = _PeerDigest(log_index=index, digest=digest)
+        if self._peer_digests.get(peer) != reported:
+            self._peer_digests[peer] = reported
             self._compare(peer)
 
     def _compare(self, peer: str) -> None:
-        index, digest = self._theirs[peer]
-        ours = self._ours.get(index)
-        if ours is None:
+        """Compare a peer's latest hash with ours at the same log index, if we have one.
+
+        Raises DigestError if a majority of the voters now differs from this member.
+        """
+        index, peer_digest = self._peer_digests[peer]
+        own_digest = self._own_digests.get(index)
+        if own_digest is None:
             return
-        if ours == digest:
-            self._differing.discard(peer)
+        if own_digest == peer_digest:
+            self._differing_peers.discard(peer)
             return
+
         self.mismatches += 1
-        self._differing.add(peer)
-        log.critical("after entry %d: digest %s here, %s at %s", index, ours, digest, peer)
-        if 2 * len(self._differing) > self._voters:
+        self._differing_peers.add(peer)
+        log.critical(
+            "after entry %d: digest %s here, %s at %s", index, own_digest, peer_digest, peer
+        )
+
+        if 2 * len(self._differing_peers) > self._voters:
+            peers = sorted(self._differing_peers)
             raise DigestError(
-                f"the state after entry {index} differs from that of {sorted(self._differing)}: "
+                f"the state after entry {index} differs from that of {peers}: "
                 "it is dropped, and this member rejoins without a vote until it has caught up"
             )

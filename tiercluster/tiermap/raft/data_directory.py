@@ -1,4 +1,4 @@
-"""The raft directory: the member it belongs to, and whether that member may vote.
+"""Locks a Raft directory, and records which member it belongs to and whether that one may vote.
 
 A lock on the directory keeps a second process out. The marker file ``member`` names the cluster,
 the node and the other voters, and says whether the member was admitted to voting (see
@@ -25,6 +25,7 @@ from .files import (
 
 MAGIC = b"tcM1"
 MAX_BYTES = 65536
+_LOG_FILES = frozenset({"journal", "vote"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,33 +84,50 @@ class DataDirectory:
             self._lock = -1
 
     def _check_marker(self) -> None:
-        mine = self._marker
-        found = read_marker(self.path)
-        names = {name for name in ("journal", "vote") if (self.path / name).exists()}
-        if found is None:
-            if names:
+        """Check that the directory is ours and intact, and create or update its marker file."""
+        stored = read_marker(self.path)
+        log_files = {name for name in _LOG_FILES if (self.path / name).exists()}
+
+        if stored is None:
+            if log_files:
                 raise DamagedError(f"{self.path} holds a log but no marker of its owner; {REJOIN}")
-            self._write(mine)
+            self._write(self._marker)
             return
-        if (found.cluster, found.node) != (mine.cluster, mine.node):
+
+        self._check_owner(stored)
+        if stored.admitted:
+            self._check_can_keep_voting(stored, log_files)
+
+        # The peers' addresses may have changed, but only the disk knows whether we may vote.
+        updated = replace(self._marker, admitted=stored.admitted)
+        if updated != stored:
+            self._write(updated)
+        self._marker = updated
+
+    def _check_owner(self, stored: Marker) -> None:
+        """Raise DamagedError if the directory belongs to another node or cluster."""
+        ours = self._marker
+        if stored.cluster != ours.cluster or stored.node != ours.node:
             raise DamagedError(
-                f"{self.path} belongs to node {found.node!r} of cluster {found.cluster!r}, this "
-                f"is node {mine.node!r} of cluster {mine.cluster!r}: give it its own directory"
+                f"{self.path} belongs to node {stored.node!r} of cluster {stored.cluster!r}, this "
+                f"is node {ours.node!r} of cluster {ours.cluster!r}: give it its own directory"
             )
-        if found.admitted and found.voters != mine.voters:
+
+    def _check_can_keep_voting(self, stored: Marker, log_files: set[str]) -> None:
+        """Raise DamagedError if a member that may vote now has other peers, or has lost a file."""
+        if stored.voters != self._marker.voters:
             raise DamagedError(
-                f"{self.path} was created with the voters {found.voters}, but --peer lists "
-                f"{mine.voters}: start it with the same voters as before, and change them while "
-                "they are running, with `tiercluster voter`"
+                f"{self.path} was created with the voters {stored.voters}, but --peer lists "
+                f"{self._marker.voters}: start it with the same voters as before, and change them "
+                "while they are running, with `tiercluster voter`"
             )
-        if found.admitted and names != {"journal", "vote"}:
+
+        missing_files = sorted(_LOG_FILES - log_files)
+        if missing_files:
             raise DamagedError(
-                f"{self.path} lacks {' and '.join(sorted({'journal', 'vote'} - names))}: this "
+                f"{self.path} lacks {' and '.join(missing_files)}: this "
                 f"member may have voted and forgotten it; {REJOIN}"
             )
-        if found != (current := replace(mine, admitted=found.admitted)):
-            self._write(current)
-        self._marker = current
 
     def _write(self, marker: Marker) -> None:
         replace_durably(self.path / "member", seal_record(MAGIC, marker), self._fsync)
@@ -128,6 +146,7 @@ def read_marker(directory: Path) -> Marker | None:
 
 
 def _lock(path: Path) -> int:
+    """Lock the directory and return the lock's file descriptor, or raise JournalError."""
     try:
         return lock_directory(path)
     except BlockingIOError as error:

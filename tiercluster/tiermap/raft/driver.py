@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from tiercluster.tiermap import are_different_clusters
 
@@ -30,9 +30,18 @@ COUNTERS_EACH_S = 1.0  # rate limit, so that a flood of messages does not flood 
 
 @dataclass(slots=True)
 class _Barrier:
+    """A request to be told once this node has applied everything that was committed before."""
+
     barrier_id: str
     deadline: float
     next_try: float
+
+
+class _QueuedProposal(NamedTuple):
+    """An encoded command that waits to be proposed to the leader."""
+
+    queued_at: float
+    frame: bytes
 
 
 class RaftDriver(Generic[S]):
@@ -58,18 +67,22 @@ class RaftDriver(Generic[S]):
         self._settings = settings
         self._application = application
         self._session = session
-        self.sick = no_vote_yet  # the reason; empty while it is well
+
+        self.sick = no_vote_yet  # why the member cannot use its log; empty while it can
         self.has_vote = not no_vote_yet
         self._heal_pause_s = settings.heal_first_s
-        self._proposals: deque[tuple[float, bytes]] = deque()
+
+        self._proposals: deque[_QueuedProposal] = deque()
         self._barriers: dict[bytes, _Barrier] = {}  # by the key that is committed to the log
         self._barrier_count = 0
+
         self._closed_counters = RaftCounters()  # the sum over the members closed so far
         self._counters_due = 0.0
-        # What the node was last told.
-        self._state: S = application.initial
-        self._leader_status = LeaderStatus(None, is_leader=False, quorum=False, term=0)
-        self._counters: RaftCounters | None = None
+
+        # What the node was last told, so that only changes are reported.
+        self._reported_state: S = application.initial
+        self._reported_leader_status = LeaderStatus(None, is_leader=False, quorum=False, term=0)
+        self._reported_counters: RaftCounters | None = None
 
     # --- into the log -----------------------------------------------------------------------------
 
@@ -82,22 +95,25 @@ class RaftDriver(Generic[S]):
         is_full = len(self._proposals) >= self._settings.inbox_limit
         if self.sick or is_full or len(frame) > MAX_FRAME_BYTES:
             return False
-        self._proposals.append((now, frame))
+
+        self._proposals.append(_QueuedProposal(queued_at=now, frame=frame))
         return True
 
     def barrier(self, barrier_id: str, now: float) -> None:
         """Request a `BarrierDone` event for when all earlier commits have been applied here.
 
-        A no-op is proposed repeatedly. Any attempt that is applied completes the barrier, because
-        all attempts were made after the request.
+        A no-op with a unique key is proposed repeatedly. Any attempt that is applied completes the
+        barrier, because all attempts were made after the request.
         """
-        self._barrier_count += 1
-        # The session keeps the key apart from those of earlier processes. Without it:
-        #   1. A node passes its first barrier, and dies. The others go on deciding.
+        # The session makes the key differ from those of earlier processes. Without it:
+        #   1. A node passes its first barrier, and dies. The others go on committing.
         #   2. It starts again, and requests its first barrier, with the same key.
-        #   3. It replays its log, finds the key, and takes a map from before its death for current.
+        #   3. It replays its log, finds the key, and believes that an old map is the current one.
+        self._barrier_count += 1
         key = f"{self._settings.node_id}/{self._session}/{self._barrier_count}".encode()
-        self._barriers[key] = _Barrier(barrier_id, now + self._settings.barrier_timeout_s, now)
+
+        deadline = now + self._settings.barrier_timeout_s
+        self._barriers[key] = _Barrier(barrier_id, deadline=deadline, next_try=now)
 
     def due_entries(self, can_propose: bool, now: float) -> list[bytes]:
         """Take the Raft log entries that the member should propose now.
@@ -105,12 +121,14 @@ class RaftDriver(Generic[S]):
         Without a leader the result is empty, and proposals stay queued until they expire.
         """
         if not can_propose:
-            oldest = now - self._settings.proposal_ttl_s
-            while self._proposals and self._proposals[0][0] < oldest:
+            expiry_cutoff = now - self._settings.proposal_ttl_s
+            while self._proposals and self._proposals[0].queued_at < expiry_cutoff:
                 self._proposals.popleft()
             return []
-        entries = [COMMAND + frame for _, frame in self._proposals]
+
+        entries = [COMMAND + proposal.frame for proposal in self._proposals]
         self._proposals.clear()
+
         for key, barrier in self._barriers.items():
             if now >= barrier.next_try:
                 barrier.next_try = now + self._settings.barrier_retry_s
@@ -125,84 +143,110 @@ class RaftDriver(Generic[S]):
     # --- to the node ------------------------------------------------------------------------------
 
     def after_tick(self, member: RaftMember[S], now: float) -> list[ConsensusEvent[S]]:
-        """Return the events for the node, after the Raft member has applied its committed entries.
-
-        Events with new states come before any `BarrierDone`, which tells the node that its state is
-        up to date.
-        """
-        consensus = member.consensus
+        """Return the events for the node, after the Raft member has applied committed entries."""
         events: list[ConsensusEvent[S]] = []
+
         self.has_vote = member.admission.may_vote
         if self.sick and self.has_vote:
             self.sick = ""
             events.append(Healed())
-        events += self._new_states(member)
-        keys, consensus.barriers = consensus.barriers, []
-        for key in keys:
-            if barrier := self._barriers.pop(key, None):
-                version = self._application.version(consensus.state)
-                events.append(BarrierDone(barrier.barrier_id, ok=True, version=version))
+
+        # New states come first, because a completed barrier tells the node that it is up to date.
+        events += self._collect_new_states(member)
+        events += self._complete_barriers(member)
+
         if now >= self._counters_due:
             self._counters_due = now + COUNTERS_EACH_S
-            events += self._new_counters(self._closed_counters + member.counters())
+            events += self._report_counters_if_changed(self._closed_counters + member.counters())
+
+        consensus = member.consensus
         status = LeaderStatus(
-            consensus.leader_id, consensus.is_leader, consensus.has_quorum(now), consensus.term
+            leader=consensus.leader_id,
+            is_leader=consensus.is_leader,
+            quorum=consensus.has_quorum(now),
+            term=consensus.term,
         )
-        return [*events, *self._new_leader_status(status)]
+        events += self._report_leader_if_changed(status)
+        return events
+
+    def _complete_barriers(self, member: RaftMember[S]) -> list[BarrierDone]:
+        """Return an event for each of our barriers whose no-op the member has just applied."""
+        consensus = member.consensus
+        applied_keys = consensus.barriers
+        consensus.barriers = []
+
+        events = []
+        for key in applied_keys:
+            barrier = self._barriers.pop(key, None)
+            if barrier is not None:  # Otherwise it is another node's, a repetition, or has expired.
+                version = self._application.version(consensus.state)
+                events.append(BarrierDone(barrier.barrier_id, ok=True, version=version))
+        return events
 
     def expire_barriers(self, now: float) -> list[BarrierDone]:
-        late = [key for key, barrier in self._barriers.items() if now >= barrier.deadline]
-        return [BarrierDone(self._barriers.pop(key).barrier_id, ok=False) for key in late]
+        """Remove the barriers that are past their deadline, and return a failure for each."""
+        expired_keys = [key for key, barrier in self._barriers.items() if now >= barrier.deadline]
+        return [BarrierDone(self._barriers.pop(key).barrier_id, ok=False) for key in expired_keys]
 
-    def _new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
+    def _collect_new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
         """Return an `Applied` event for each version of the state that the node has not seen yet.
 
         The events are in order and include intermediate versions, which the replication of cache
-        entries needs.
+        entries needs. A reopened member replays its log, so older versions are skipped.
         """
-        version = self._application.version
-        founded = self._application.founded
-        consensus = member.consensus
+        version_of = self._application.version
+        cluster_of = self._application.founded
         events = []
-        while consensus.passed:
-            state = consensus.passed.popleft()
-            if version(state) > version(self._state):
-                self._state = state
+
+        intermediate_states = member.consensus.passed
+        while intermediate_states:
+            state = intermediate_states.popleft()
+            if version_of(state) > version_of(self._reported_state):
+                self._reported_state = state
                 events.append(Applied(state))
-        # The state is read after every tick, as a snapshot changes it without any call (H16). A
-        # member that was opened anew replays its log: its states are skipped until it catches up.
-        state = consensus.state
-        last = self._state
-        if state is not last and (
-            version(state) >= version(last) or are_different_clusters(founded(state), founded(last))
-        ):
-            self._state = state
-            events.append(Applied(state))
+
+        # Always check the current state too: installing a snapshot changes it without notice (H16).
+        current = member.consensus.state
+        reported = self._reported_state
+        if current is reported:
+            return events
+
+        is_up_to_date = version_of(current) >= version_of(reported)
+        if is_up_to_date or are_different_clusters(cluster_of(current), cluster_of(reported)):
+            self._reported_state = current
+            events.append(Applied(current))
         return events
 
-    def _new_leader_status(self, status: LeaderStatus) -> list[LeaderStatus]:
-        last, self._leader_status = self._leader_status, status
-        return [] if status == last else [status]
+    def _report_leader_if_changed(self, status: LeaderStatus) -> list[LeaderStatus]:
+        """Return the status as an event, unless the node was already told of it."""
+        if status == self._reported_leader_status:
+            return []
+        self._reported_leader_status = status
+        return [status]
 
-    def _new_counters(self, counters: RaftCounters) -> list[RaftCounters]:
-        last, self._counters = self._counters, counters
-        return [] if counters == last else [counters]
+    def _report_counters_if_changed(self, counters: RaftCounters) -> list[RaftCounters]:
+        """Return the counters as an event, unless the node was already told of them."""
+        if counters == self._reported_counters:
+            return []
+        self._reported_counters = counters
+        return [counters]
 
     # --- when a member ends -----------------------------------------------------------------------
 
     def on_closing(self, member: RaftMember[S]) -> list[RaftCounters]:
+        """Add a closing member's counters to the totals, and report the totals if they changed."""
         self._closed_counters += member.counters()
-        return self._new_counters(self._closed_counters)
+        return self._report_counters_if_changed(self._closed_counters)
 
     def on_failure(self, reason: str) -> list[ConsensusEvent[S]]:
-        """Record that the member has failed, drop the proposals, and return the node's events.
-
-        `Sick` is sent each time, because the node forgets it when it learns of new voters.
-        """
+        """Record that the member has failed, drop the proposals, and return the node's events."""
         self.sick = reason
         self._proposals.clear()
-        no_leader = LeaderStatus(None, is_leader=False, quorum=False, term=self._leader_status.term)
-        return [Sick(reason), *self._new_leader_status(no_leader)]
+
+        term = self._reported_leader_status.term
+        no_leader = LeaderStatus(None, is_leader=False, quorum=False, term=term)
+        # `Sick` is sent each time, because the node forgets it when it learns of new voters.
+        return [Sick(reason), *self._report_leader_if_changed(no_leader)]
 
     def next_pause_s(self, lasted_s: float) -> float:
         """Return the backoff before reopening a member that failed after ``lasted_s`` seconds."""

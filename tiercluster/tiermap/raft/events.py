@@ -44,13 +44,14 @@ class RaftCounters:
     voters: tuple[str, ...] = ()  # sorted
 
     def __add__(self, other: RaftCounters) -> RaftCounters:
+        """Add up the counts. The group and its voters are those of ``other``, the later member."""
         return RaftCounters(
-            self.denied + other.denied,
-            self.refused + other.refused,
-            self.digest_mismatches + other.digest_mismatches,
-            self.failed_frames + other.failed_frames,
-            other.group,
-            other.voters,
+            denied=self.denied + other.denied,
+            refused=self.refused + other.refused,
+            digest_mismatches=self.digest_mismatches + other.digest_mismatches,
+            failed_frames=self.failed_frames + other.failed_frames,
+            group=other.group,
+            voters=other.voters,
         )
 
 

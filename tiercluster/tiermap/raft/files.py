@@ -1,4 +1,4 @@
-"""Files that survive a power cut: write a new file, fsync it, rename it, fsync the directory.
+"""Reads and writes Raft's files so that they survive a power cut, or a disk that fills up.
 
 A small file is sealed: ``magic, crc32, body``. Errors of the operating system become JournalError,
 which takes this member out of voting and has no other effect.
@@ -58,6 +58,7 @@ def replace_durably(path: Path, data: bytes, fsync: bool = True) -> None:
 
 
 def seal(magic: bytes, body: bytes) -> bytes:
+    """Put a magic number and a checksum before the body."""
     return _SEAL.pack(magic, zlib.crc32(body)) + body
 
 
@@ -67,10 +68,12 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
     Raises:
         DamagedError: The file is of another kind, or corrupt.
     """
-    if len(data) < _SEAL.size or _SEAL.unpack_from(data)[0] != magic:
+    if len(data) < _SEAL.size or not data.startswith(magic):
         raise DamagedError(f"{path} is not a file of this kind; {REJOIN}")
+
+    _, checksum = _SEAL.unpack_from(data)
     body = data[_SEAL.size :]
-    if zlib.crc32(body) != _SEAL.unpack_from(data)[1]:
+    if zlib.crc32(body) != checksum:
         raise DamagedError(f"{path} is corrupt (checksum); {REJOIN}")
     return body
 
@@ -80,24 +83,24 @@ def seal_record(magic: bytes, record: object) -> bytes:
     return seal(magic, dumps(to_plain(record)))
 
 
-def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, most: int) -> T:
+def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, max_bytes: int) -> T:
     """Verify a file's checksum and decode it as ``cls``; raise DamagedError if it is invalid."""
     try:
-        return from_plain(cls, loads(unseal(path, magic, data), most))
+        return from_plain(cls, loads(unseal(path, magic, data), max_bytes))
     except ValueError as error:
         raise DamagedError(f"{path}: {error}; {REJOIN}") from error
 
 
-def read_file(path: Path, most: int) -> bytes | None:
+def read_file(path: Path, max_bytes: int) -> bytes | None:
     """Return the file's bytes, or None if the file does not exist.
 
     Raises:
-        JournalError: The file is unreadable, or larger than ``most`` bytes.
+        JournalError: The file is unreadable, or larger than ``max_bytes``.
     """
     try:
         size = path.stat().st_size
-        if size > most:
-            raise JournalError(f"{path} has {size} bytes; the limit is {most}; {REJOIN}")
+        if size > max_bytes:
+            raise JournalError(f"{path} has {size} bytes; the limit is {max_bytes}; {REJOIN}")
         return path.read_bytes()
     except FileNotFoundError:
         return None
@@ -114,30 +117,35 @@ def with_reserve(directory: Path, write: Callable[[], None]) -> None:
     Raises:
         OSError: The write failed for another reason, or the reserve is used up.
     """
-    size_bytes = BLOCK_BYTES
+    bytes_to_free = BLOCK_BYTES
     while True:
         try:
             return write()
         except OSError as error:
-            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            if not is_full or not _shrink(directory / RESERVE_FILE, size_bytes):
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-        size_bytes *= 2
+            has_freed_space = _shrink_file(directory / RESERVE_FILE, bytes_to_free)
+            if not has_freed_space:
+                raise
+        bytes_to_free *= 2
 
 
 def largest_reserve(data: Path) -> Path:
-    """Return the Raft directory in ``data`` with the largest reserve, or else ``data``."""
-    reserves = data.glob(f"raft*/{RESERVE_FILE}")
-    return max(reserves, key=lambda file: file.stat().st_size, default=data / RESERVE_FILE).parent
+    """Return the Raft directory in ``data`` with the largest reserve file, or else ``data``."""
+    reserve_files = list(data.glob(f"raft*/{RESERVE_FILE}"))
+    if not reserve_files:
+        return data
+    return max(reserve_files, key=lambda file: file.stat().st_size).parent
 
 
-def _shrink(path: Path, size_bytes: int) -> bool:
+def _shrink_file(path: Path, bytes_to_free: int) -> bool:
+    """Cut bytes off the end of a file, and return whether that has freed any space."""
     try:
-        held = path.stat().st_size
-        os.truncate(path, max(0, held - size_bytes))
+        size_bytes = path.stat().st_size
+        os.truncate(path, max(0, size_bytes - bytes_to_free))
     except OSError:
         return False
-    return held > 0
+    return size_bytes > 0
 
 
 def refill_reserve(directory: Path) -> None:
@@ -148,15 +156,16 @@ def refill_reserve(directory: Path) -> None:
     with suppress(OSError):
         fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            for at in range(os.fstat(fd).st_size, RESERVE_BYTES, GROWTH_BYTES):
-                _allocate(fd, at, min(GROWTH_BYTES, RESERVE_BYTES - at))
+            for offset in range(os.fstat(fd).st_size, RESERVE_BYTES, GROWTH_BYTES):
+                _allocate(fd, offset, min(GROWTH_BYTES, RESERVE_BYTES - offset))
         finally:
             os.close(fd)
 
 
-def _allocate(fd: int, at: int, size_bytes: int) -> None:
-    if not allocate(fd, at, size_bytes):
-        write_all(fd, bytes(size_bytes), at)
+def _allocate(fd: int, offset: int, size_bytes: int) -> None:
+    """Take up disk space in a file, by writing zeros if the file system has no faster way."""
+    if not allocate(fd, offset, size_bytes):
+        write_all(fd, bytes(size_bytes), offset)
 
 
 def lock_directory(path: Path) -> int:

@@ -1,4 +1,4 @@
-"""Successive groups of voters, each with its own log.
+"""Manages the Raft logs on disk: each change of the voters starts a new "group" with its own log.
 
     group 0, the voters of --peer --its log names others at version 17--> group 17 --> ...
 
@@ -17,7 +17,6 @@ from __future__ import annotations
 import re
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from tiercluster.common.files import sync_directory
@@ -35,12 +34,12 @@ from .files import (
     unseal,
     with_reserve,
 )
-from .journal import Entry, Journal
+from .journal import Entry, Journal, index_of, term_of
 from .pysyncobj_setup import NO_OP, frame_of
 from .settings import MAX_SNAPSHOT_BYTES, RaftSettings
 from .snapshot import Snapshot, SnapshotStore
 
-_NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
+_DIRECTORY_NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
 _FILES = ("journal", "snapshot", "vote", "known", "member", "lock", RESERVE_FILE)
 # A group's log starts at a higher index than an empty log, so empty members are sent the snapshot.
 FIRST: tuple[Entry, Entry] = ((NO_OP, 10, FIRST_TERM), (NO_OP, 11, FIRST_TERM))
@@ -70,18 +69,18 @@ class Participation:
     may_begin: bool = False
 
     def fits(self, tier_map: TierMap) -> bool:
-        """Return whether the node can keep its current Raft role under this tier map.
-
-        That is so if the map agrees with the role, names no voters, or predates the role.
-        """
-        voters = set(dict(tier_map.raft_voters))
-        if not voters or tier_map.voters_since < self.group:
+        """Return whether the node can keep its current Raft role under this tier map."""
+        voters_in_map = {node for node, _ in tier_map.raft_voters}
+        is_map_outdated = tier_map.voters_since < self.group
+        if not voters_in_map or is_map_outdated:
             return True
         if tier_map.voters_since > self.group:
-            return False
+            return False  # The voters have changed since.
+
         if not self.is_voter:
-            return self.node not in voters
-        return voters == {self.node, *dict(self.peers)}
+            return self.node not in voters_in_map
+        peer_ids = {node for node, _ in self.peers}
+        return voters_in_map == peer_ids | {self.node}
 
     def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
         """Return the node's Raft role (voter or not, and with which peers) under a new tier map.
@@ -92,12 +91,20 @@ class Participation:
             had_vote: Whether the node's disk still has the vote of an earlier group.
         """
         group = tier_map.voters_since
-        me = tier_map.member(self.node)
-        peers = tuple(voter for voter in tier_map.raft_voters if voter[0] != self.node)
-        is_voter = peers != tier_map.raft_voters
-        was_there = me is not None and me.process == process
-        begins = group > self.group and may_begin(group, tier_map.version, had_vote, was_there)
-        return Participation(self.node, group, peers, is_voter, is_voter and begins)
+        peers = tuple(
+            (node, address) for node, address in tier_map.raft_voters if node != self.node
+        )
+        is_voter = self.node in dict(tier_map.raft_voters)
+
+        may_vote_at_once = False
+        if is_voter and group > self.group:
+            member = tier_map.member(self.node)
+            is_same_process = member is not None and member.process == process
+            may_vote_at_once = may_begin(group, tier_map.version, had_vote, is_same_process)
+
+        return Participation(
+            node=self.node, group=group, peers=peers, is_voter=is_voter, may_begin=may_vote_at_once
+        )
 
     def is_given_up_by(self, tier_map: TierMap) -> bool:
         """Return whether this node's Raft log is obsolete, as the voters were replaced by force.
@@ -124,16 +131,18 @@ def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool
 
 
 def directory_of(data: Path, group: int) -> Path:
+    """Return the directory of a group's log, inside the node's data directory."""
     return data / (f"raft-{group}" if group else "raft")
 
 
 def newest_group(data: Path) -> int:
-    """Return the number of the newest group of voters that has a directory on this disk.
-
-    Each change of the Raft voters starts a new numbered group, which has its own log.
-    """
-    found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
-    return max((int(match[1]) for match in found if match), default=0)
+    """Return the number of the newest group of voters that has a log in the data directory."""
+    newest = 0
+    for path in data.glob("raft-*"):
+        match = _DIRECTORY_NAME.fullmatch(path.name)
+        if match:
+            newest = max(newest, int(match[1]))
+    return newest
 
 
 def least_index(settings: RaftSettings) -> int:
@@ -143,14 +152,14 @@ def least_index(settings: RaftSettings) -> int:
     That keeps members with empty disks from starting the cluster anew.
     """
     if settings.group:
-        return FIRST[-1][1]
-    return EMPTY_INDEX + (settings.directory / "known").exists()
+        return index_of(FIRST[-1])
+
+    has_seen_state = (settings.directory / "known").exists()
+    return EMPTY_INDEX + 1 if has_seen_state else EMPTY_INDEX
 
 
 def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
     """Read the ids and addresses of a group's other voters; None if the group is not on disk.
-
-    Each change of the Raft voters starts a new numbered group, which has its own log.
 
     Raises:
         JournalError: The group's marker file cannot be read.
@@ -169,19 +178,23 @@ def founder_commands(directory: Path) -> list[bytes] | None:
         JournalError: The log cannot be read.
     """
     marker = read_marker(directory)
-    names = {name for name in ("journal", "known", "snapshot") if (directory / name).exists()}
-    if marker is None or marker.peers or names != {"journal"}:
+    if marker is None or marker.peers:
         return None
+
+    has_earlier_state = (directory / "known").exists() or (directory / "snapshot").exists()
+    if has_earlier_state or not (directory / "journal").exists():
+        return None
+
     with closing(Journal(directory)) as journal:
-        if len(journal) and journal.first_index != EMPTY_INDEX:
+        is_trimmed = len(journal) > 0 and journal.first_index != EMPTY_INDEX
+        if is_trimmed:
             return None
-        return [frame for command, _, _ in journal[:] if (frame := frame_of(command))]
+        frames = [frame_of(command) for command, _, _ in journal[:]]
+    return [frame for frame in frames if frame]  # without the no-ops
 
 
 def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     """Create this member's directory for a group of voters atomically, unless it exists.
-
-    Each change of the Raft voters starts a new numbered group, which has its own log.
 
     Args:
         settings: The directory, the group and its voters.
@@ -192,42 +205,51 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     Raises:
         JournalError: The directory cannot be written.
     """
-    path = settings.directory
-    staging = path.with_name(f"{path.name}.new")
+    directory = settings.directory
     try:
-        if not path.exists():
-            _prepare(staging)
-            _fill(staging, settings, state, has_vote)
-            staging.rename(path)
-        elif not (path / "member").exists():  # emptied by hand, or a new mount point
-            replace_durably(path / "known", seal(KNOWN, state), settings.fsync)
+        if not directory.exists():
+            staging = directory.with_name(f"{directory.name}.new")
+            _prepare_staging_directory(staging)
+            _write_initial_files(staging, settings, state, has_vote)
+            staging.rename(directory)
+        elif not (directory / "member").exists():
+            # The directory was emptied by hand, or is a new mount point.
+            replace_durably(directory / "known", seal(KNOWN, state), settings.fsync)
+
         if settings.fsync:
-            sync_directory(path.parent)
+            sync_directory(directory.parent)
     except OSError as error:
-        raise cannot_write(path, error) from error
+        raise cannot_write(directory, error) from error
 
 
-def _prepare(staging: Path) -> None:
+def _prepare_staging_directory(staging: Path) -> None:
     """Make an empty directory for a new Raft log, and move an earlier log's reserve file into it.
 
     A reserve file only occupies disk space, to be released when the disk is full. The largest one
     is moved rather than recreated, because another program could take the freed space.
     """
-    earlier = largest_reserve(staging.parent)
-    with_reserve(earlier, partial(staging.mkdir, parents=True, exist_ok=True))
-    with suppress(OSError):  # there is none, or it is on another disk, whose room is of no use here
-        (earlier / RESERVE_FILE).replace(staging / RESERVE_FILE)
-    for left in staging.iterdir():
-        if left.name != RESERVE_FILE:
-            left.unlink()
+    reserve_directory = largest_reserve(staging.parent)
+    with_reserve(reserve_directory, lambda: staging.mkdir(parents=True, exist_ok=True))
+
+    # This fails if there is no reserve, or if it is on another disk and so of no use here.
+    with suppress(OSError):
+        (reserve_directory / RESERVE_FILE).replace(staging / RESERVE_FILE)
+
+    # Remove whatever an interrupted attempt has left behind.
+    for leftover in staging.iterdir():
+        if leftover.name != RESERVE_FILE:
+            leftover.unlink()
 
 
-def _fill(staging: Path, settings: RaftSettings, state: bytes, has_vote: bool) -> None:
+def _write_initial_files(
+    staging: Path, settings: RaftSettings, state: bytes, has_vote: bool
+) -> None:
+    """Fill a new group's directory: with a log if the member may vote, or else with the state."""
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
     directory = DataDirectory(staging, marker, settings.fsync)
     try:
         if has_vote:
-            _begin(staging, state, settings.fsync)
+            _start_log_from_state(staging, state, settings.fsync)
             directory.admit()
         else:
             replace_durably(staging / "known", seal(KNOWN, state), settings.fsync)
@@ -238,38 +260,48 @@ def _fill(staging: Path, settings: RaftSettings, state: bytes, has_vote: bool) -
 def known_before(directory: Path) -> bytes | None:
     """Read the encoded state that this member had when it entered its group of voters.
 
-    Each change of the Raft voters starts a new numbered group, which has its own log.
-
     Returns:
-        None if no state was saved, or once the member is admitted and has the group's own state.
+        None if no state was saved, or once the member may vote and has the group's own state.
 
     Raises:
         JournalError: The files cannot be read.
     """
     marker = read_marker(directory)
-    path = directory / "known"
-    if marker is None or (marker.admitted and (directory / "snapshot").exists()):
+    if marker is None:
         return None
+    if marker.admitted and (directory / "snapshot").exists():
+        return None
+
+    path = directory / "known"
     data = read_file(path, MAX_SNAPSHOT_BYTES)
     return None if data is None else unseal(path, KNOWN, data)
 
 
-def _begin(path: Path, state: bytes, fsync: bool) -> None:
-    before, last = FIRST
-    SnapshotStore(path / "snapshot", fsync).write(Snapshot(state, last, before))
-    journal = Journal(path, fsync)
+def _start_log_from_state(directory: Path, state: bytes, fsync: bool) -> None:
+    """Write the snapshot and the first entries with which all voters of a new group begin."""
+    previous_entry, last_entry = FIRST
+    snapshot = Snapshot(state=state, last=last_entry, previous=previous_entry)
+    SnapshotStore(directory / "snapshot", fsync).write(snapshot)
+
+    journal = Journal(directory, fsync)
     journal.extend(FIRST)
-    journal.setCurrentTerm(last[2], NOBODY)
+    journal.setCurrentTerm(term_of(last_entry), NOBODY)
     journal.close()
 
 
 def forget_earlier(data: Path, group: int) -> None:
-    """Delete the Raft logs of the sets of voters that preceded the set numbered ``group``."""
-    for path in (data / "raft", *data.glob("raft-*")):
-        match = _NAME.fullmatch(path.name)
-        if (group and path.name == "raft") or (match and int(match[1]) < group):
-            with suppress(OSError):  # a broken old disk must not keep it out of the later group
-                remove_log(path)
+    """Delete the Raft logs of the groups of voters that came before this one."""
+    earlier_directories = []
+    if group > 0:
+        earlier_directories.append(directory_of(data, 0))
+    for path in data.glob("raft-*"):
+        match = _DIRECTORY_NAME.fullmatch(path.name)
+        if match and int(match[1]) < group:
+            earlier_directories.append(path)
+
+    for directory in earlier_directories:
+        with suppress(OSError):  # A broken old disk must not keep the node out of the new group.
+            remove_log(directory)
 
 
 def remove_log(directory: Path) -> None:

@@ -28,7 +28,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import overload
+from typing import NamedTuple, overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
@@ -50,15 +50,42 @@ from .files import (
 
 log = logging.getLogger(__name__)
 
-Entry = tuple[bytes, int, int]  # command, index, term
+# The command, its index and its term. pysyncobj and the codec both need a plain tuple.
+Entry = tuple[bytes, int, int]
 
 MAGIC = b"tcE1"
 MAX_RECORD_BYTES = 2**20
 MAX_BYTES = 2**32  # trimmed at 20,000 entries of at most 256 KiB, mostly a few hundred bytes
 _HEAD = struct.Struct("<4sII")  # magic, then length and crc32 of the rest
-_KEY = struct.Struct("<QQQ")  # durable, index, term
+_METADATA = struct.Struct("<QQQ")  # durable, index, term
 VOTE_MAGIC = b"tcV1"
 MAX_VOTE_BYTES = 4096
+
+
+def index_of(entry: Entry) -> int:
+    _, index, _ = entry
+    return index
+
+
+def term_of(entry: Entry) -> int:
+    _, _, term = entry
+    return term
+
+
+class _ParsedRecord(NamedTuple):
+    """One record of the log file."""
+
+    entry: Entry
+    durable_bytes: int  # how much of the file had been synced when the record was written
+    end_offset: int
+
+
+class _ParsedLog(NamedTuple):
+    """The valid part of a log file."""
+
+    entries: list[Entry]
+    record_offsets: list[int]  # where each entry's record starts
+    end_offset: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,13 +118,19 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._path = directory / "journal"
         self._vote_path = directory / "vote"
         self._fsync = fsync
-        self._broken: JournalError | None = None
+        self._broken: JournalError | None = None  # the disk error that ended this journal's use
         self._fd = -1
-        self._vote, data = self._read_files()
-        self._hint_is_dirty = False
-        self._entries, self._starts, self._end = _scan(self._path, data)
-        self._check_cut(len(data))
-        self._durable = self._end
+
+        self._vote, data = self._read_or_create_files()
+        self._hint_is_dirty = False  # whether the commit index has changed since it was written
+
+        parsed = _scan(self._path, data)
+        self._entries = parsed.entries
+        self._record_offsets = parsed.record_offsets
+        self._end = parsed.end_offset
+        self._durable = parsed.end_offset  # The file is synced up to this offset.
+        self._check_end_of_log(file_bytes=len(data))
+
         try:
             self._open()
             if rewrite:
@@ -106,32 +139,45 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self.abandon()
             raise
 
-    def _read_files(self) -> tuple[Vote, bytes]:
+    def _read_or_create_files(self) -> tuple[Vote, bytes]:
+        """Return the stored vote and the log file's content, creating both files for a new member.
+
+        Raises:
+            DamagedError: One of the two files has been lost.
+        """
         vote = read_vote(self._vote_path)
         data = read_file(self._path, MAX_BYTES)
-        if vote is None and data is not None:
-            raise DamagedError(
-                f"{self._path} has no vote file beside it: it may have voted already; {REJOIN}"
-            )
-        if data is None and vote is not None and vote != Vote():
-            raise DamagedError(f"{self._path} is missing, its vote file is there; {REJOIN}")
-        if data is None:
-            # The vote first: a journal without a vote is refused, an empty vote alone is not.
-            write_vote(self._vote_path, Vote(), self._fsync)
-            replace_durably(self._path, b"", self._fsync)
-        return vote or Vote(), data or b""
 
-    def _check_cut(self, size: int) -> None:
-        last = self._entries[-1][1] if self._entries else 1
-        if self._vote.commit > last:
+        if data is not None:
+            if vote is None:
+                raise DamagedError(
+                    f"{self._path} has no vote file beside it: it may have voted already; {REJOIN}"
+                )
+            return vote, data
+
+        if vote is not None and vote != Vote():
+            raise DamagedError(f"{self._path} is missing, its vote file is there; {REJOIN}")
+
+        # Write the vote first. After a crash in between, an empty vote alone is accepted above.
+        write_vote(self._vote_path, Vote(), self._fsync)
+        replace_durably(self._path, b"", self._fsync)
+        return Vote(), b""
+
+    def _check_end_of_log(self, file_bytes: int) -> None:
+        """Raise DamagedError if committed entries are missing, and warn of a half-written tail."""
+        last_index = self.last_index if self._entries else 1
+        if self._vote.commit > last_index:
             raise DamagedError(
-                f"{self._path} ends at entry {last}, but entry {self._vote.commit} was committed; "
-                f"{REJOIN}"
+                f"{self._path} ends at entry {last_index}, but entry {self._vote.commit} was "
+                f"committed; {REJOIN}"
             )
-        if self._end < size:
-            log.warning("%s: truncating a torn tail of %d bytes", self._path, size - self._end)
+
+        torn_bytes = file_bytes - self._end
+        if torn_bytes > 0:
+            log.warning("%s: truncating a torn tail of %d bytes", self._path, torn_bytes)
 
     def _open(self) -> None:
+        """Open the log file for writing, and cut off anything after the last valid record."""
         try:
             self._fd = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
             if os.fstat(self._fd).st_size != self._end:
@@ -146,13 +192,14 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.extend(((command, idx, term),))
 
     def extend(self, entries: Iterable[Entry]) -> None:
-        """Append in one write; durable only after ``sync``."""
-        added = [(bytes(command), index, term) for command, index, term in entries]
-        records = [_record(entry, self._durable) for entry in added]
+        """Append entries to the log in one write. They are durable only after `sync`."""
+        new_entries = [(bytes(command), index, term) for command, index, term in entries]
+        records = [_record(entry, self._durable) for entry in new_entries]
         self._write(b"".join(records))
-        for entry, record in zip(added, records, strict=True):
+
+        for entry, record in zip(new_entries, records, strict=True):
             self._entries.append(entry)
-            self._starts.append(self._end)
+            self._record_offsets.append(self._end)
             self._end += len(record)
 
     def sync(self) -> None:
@@ -174,21 +221,29 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.replace(())
 
     def deleteEntriesTo(self, entryTo: int) -> None:
+        """Remove the entries before this position in the list (not this log index)."""
         self.replace(self._entries[entryTo:])
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Truncate the Raft log durably, so that new entries cannot mix with the old ones."""
+        """Remove the entries from this position in the list (not this log index) to the end.
+
+        The file is synced at once, so that new entries cannot mix with the old ones after a crash.
+        """
         self._raise_if_broken()
         if entryFrom >= len(self._entries):
             return
-        end = self._starts[entryFrom]
+
+        new_end = self._record_offsets[entryFrom]
         try:
-            os.ftruncate(self._fd, end)
+            os.ftruncate(self._fd, new_end)
             self._datasync()
         except OSError as error:
             raise self._mark_broken(error) from error
-        self._durable = self._end = end
-        del self._entries[entryFrom:], self._starts[entryFrom:]
+
+        self._end = new_end
+        self._durable = new_end
+        del self._entries[entryFrom:]
+        del self._record_offsets[entryFrom:]
 
     @overload
     def __getitem__(self, item: int) -> Entry: ...
@@ -202,19 +257,19 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     @property
     def first_index(self) -> int:
-        return self._entries[0][1]
+        return index_of(self._entries[0])
 
     @property
     def last_index(self) -> int:
-        return self._entries[-1][1]
+        return index_of(self._entries[-1])
 
     @property
     def last_term(self) -> int:
-        return self._entries[-1][2]
+        return term_of(self._entries[-1])
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry with this index, which must be in the Raft log."""
-        return self._entries[index - self.first_index][2]
+        return term_of(self._entries[index - self.first_index])
 
     def is_synced(self) -> bool:
         return self._durable == self._end
@@ -245,11 +300,13 @@ class Journal(JournalInterface):  # type: ignore[misc]
             refill_reserve(self._path.parent)
 
     def _store_hint(self) -> None:
+        """Write the commit index to the vote file, if it has changed."""
         if self._hint_is_dirty:
             self.sync()  # the hint must not be durable before the entries that it refers to
             self._store_vote(self._vote)
 
     def _store_vote(self, vote: Vote) -> None:
+        """Replace the vote file. If that fails, this journal refuses all further operations."""
         self._raise_if_broken()
         try:
             write_vote(self._vote_path, vote, self._fsync)
@@ -277,6 +334,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     # --- the file -------------------------------------------------------------------------------
 
     def _write(self, data: bytes) -> None:
+        """Write bytes at the end of the log file, using the reserved space if the disk is full."""
         self._raise_if_broken()
         try:
             with_reserve(self._path.parent, lambda: write_all(self._fd, data, self._end))
@@ -284,34 +342,44 @@ class Journal(JournalInterface):  # type: ignore[misc]
             raise self._mark_broken(error) from error
 
     def _rewrite(self, entries: Sequence[Entry]) -> None:
-        kept = list(entries)
-        sizes = [_HEAD.size + _KEY.size + len(entry[0]) for entry in kept]
-        end = sum(sizes)
-        beside = self._path.with_name("journal.new")
+        """Atomically replace the log file with one that has these entries, and switch to it."""
+        new_entries = list(entries)
+        record_sizes = [_HEAD.size + _METADATA.size + len(command) for command, _, _ in new_entries]
+        file_bytes = sum(record_sizes)
+
+        # The whole file is synced before it replaces the old one, so each record may say so.
+        data = b"".join(_record(entry, durable=file_bytes) for entry in new_entries)
         try:
-            fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-            try:
-                # The whole file is durable before the rename, so each record may say so.
-                data = b"".join(_record(entry, end) for entry in kept)
-                with_reserve(self._path.parent, lambda: write_all(fd, data, 0))
-                if self._fsync:
-                    sync_file(fd)
-                    # A snapshot that was just renamed must not be lost along with the old entries.
-                    sync_directory(self._path.parent)
-                os.rename(beside, self._path)
-                if self._fsync:
-                    sync_directory(self._path.parent)
-            except BaseException:
-                os.close(fd)
-                raise
+            new_fd = self._replace_file(data)
         except OSError as error:
             raise self._mark_broken(error) from error
+
         os.close(self._fd)
-        self._fd = fd
-        self._end = end
-        self._durable = end
-        self._entries = kept
-        self._starts = list(accumulate(sizes, initial=0))[:-1]
+        self._fd = new_fd
+        self._end = file_bytes
+        self._durable = file_bytes
+        self._entries = new_entries
+        self._record_offsets = list(accumulate(record_sizes, initial=0))[:-1]
+
+    def _replace_file(self, data: bytes) -> int:
+        """Write a new log file, rename it over the old one, and return its open descriptor."""
+        directory = self._path.parent
+        new_path = directory / "journal.new"
+        fd = os.open(new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        try:
+            with_reserve(directory, lambda: write_all(fd, data, 0))
+            if self._fsync:
+                sync_file(fd)
+                # A snapshot that was just renamed must not be lost along with the old entries.
+                sync_directory(directory)
+
+            os.rename(new_path, self._path)
+            if self._fsync:
+                sync_directory(directory)
+        except BaseException:
+            os.close(fd)
+            raise
+        return fd
 
     def _datasync(self) -> None:
         if self._fsync:
@@ -322,6 +390,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             raise self._broken
 
     def _mark_broken(self, error: OSError) -> JournalError:
+        """Make all further operations fail because of this disk error, and return their error."""
         # After a failed fsync, the content of the page cache is undefined: this file is not used
         # again until it has been read and rewritten.
         self._broken = cannot_write(self._path, error)
@@ -329,69 +398,79 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
 
 def _record(entry: Entry, durable: int) -> bytes:
+    """Encode an entry for the log file, of which ``durable`` bytes are known to be on disk."""
     command, index, term = entry
-    body = _KEY.pack(durable, index, term) + command
+    body = _METADATA.pack(durable, index, term) + command
     if len(body) > MAX_RECORD_BYTES:
         raise ValueError(f"a log entry of {len(command)} bytes; the limit is {MAX_RECORD_BYTES}")
     return _HEAD.pack(MAGIC, len(body), zlib.crc32(body)) + body
 
 
-def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
-    """Parse the record at offset ``at`` of the Raft log file; return None if it is invalid.
-
-    Returns:
-        How many bytes of the file had been synced when the record was written, the log entry,
-        and the offset of the record's end.
-    """
-    body_at = at + _HEAD.size
-    if body_at + _KEY.size > len(data):
+def _parse_record(data: bytes, offset: int) -> _ParsedRecord | None:
+    """Parse the record at this offset of the Raft log file; return None if it is invalid."""
+    body_offset = offset + _HEAD.size
+    if body_offset + _METADATA.size > len(data):
         return None
-    magic, length, crc = _HEAD.unpack_from(data, at)
-    end = body_at + length
-    if magic != MAGIC or not _KEY.size <= length <= MAX_RECORD_BYTES or end > len(data):
+
+    magic, body_bytes, checksum = _HEAD.unpack_from(data, offset)
+    end_offset = body_offset + body_bytes
+    is_size_valid = _METADATA.size <= body_bytes <= MAX_RECORD_BYTES and end_offset <= len(data)
+    if magic != MAGIC or not is_size_valid:
         return None
-    body = data[body_at:end]
-    if zlib.crc32(body) != crc:
+
+    body = data[body_offset:end_offset]
+    if zlib.crc32(body) != checksum:
         return None
-    durable, index, term = _KEY.unpack_from(body)
-    return durable, (body[_KEY.size :], index, term), end
+
+    durable_bytes, index, term = _METADATA.unpack_from(body)
+    command = body[_METADATA.size :]
+    return _ParsedRecord((command, index, term), durable_bytes, end_offset)
 
 
-def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
-    """Parse the Raft log into its valid entries, their start offsets, and the offset of their end.
+def _scan(path: Path, data: bytes) -> _ParsedLog:
+    """Parse a Raft log file up to its end, or up to a half-written tail.
 
     Raises:
         DamagedError: The log is damaged before its tail.
     """
     entries: list[Entry] = []
-    starts: list[int] = []
-    at = 0
-    while at < len(data):
-        record = _record_at(data, at)
+    record_offsets: list[int] = []
+    offset = 0
+    while offset < len(data):
+        record = _parse_record(data, offset)
         if record is None:
-            _refuse_if_durable(path, data, at)
+            _raise_if_synced(path, data, offset)
             break
-        _, entry, end = record
-        if entries and entry[1] != entries[-1][1] + 1:
-            raise DamagedError(
-                f"{path}: entry {entry[1]} follows entry {entries[-1][1]} at byte {at}; {REJOIN}"
-            )
-        entries.append(entry)
-        starts.append(at)
-        at = end
-    return entries, starts, at
+
+        if entries:
+            index = index_of(record.entry)
+            previous_index = index_of(entries[-1])
+            if index != previous_index + 1:
+                raise DamagedError(
+                    f"{path}: entry {index} follows entry {previous_index} at byte {offset}; "
+                    f"{REJOIN}"
+                )
+
+        entries.append(record.entry)
+        record_offsets.append(offset)
+        offset = record.end_offset
+    return _ParsedLog(entries, record_offsets, end_offset=offset)
 
 
-def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
-    """Raise DamagedError if a later record shows that the bad record had been synced to disk."""
-    at = data.find(MAGIC, bad + 1)
-    while at != -1:
-        record = _record_at(data, at)
-        if record is not None and record[0] > bad:
+def _raise_if_synced(path: Path, data: bytes, bad_offset: int) -> None:
+    """Raise DamagedError if a later record shows that an invalid record had been synced to disk.
+
+    A power cut cannot damage synced bytes, so that would be corruption and not a half-written tail.
+    """
+    offset = data.find(MAGIC, bad_offset + 1)
+    while offset != -1:
+        record = _parse_record(data, offset)
+        if record is not None and record.durable_bytes > bad_offset:
             raise DamagedError(
-                f"{path} is corrupt at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
+                f"{path} is corrupt at byte {bad_offset}, in the middle of acknowledged entries; "
+                f"{REJOIN}"
             )
-        at = data.find(MAGIC, at + 1)
+        offset = data.find(MAGIC, offset + 1)
 
 
 def read_vote(path: Path) -> Vote | None:

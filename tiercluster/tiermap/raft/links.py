@@ -1,4 +1,6 @@
-"""The connections between Raft voters: handshakes, keep-alives, and dropping of stale messages.
+"""The connections between Raft voters: handshakes (hellos), keep-alives, and session numbers.
+
+A session number identifies one run of a member.
 
 A hello names the member that it is meant for, and any other member ignores it: addresses change
 hands. A link is up once both sides know each other's session. Other messages count only
@@ -102,20 +104,24 @@ class Links(Transport):  # type: ignore[misc]
         address: str = "",
     ) -> None:
         super().__init__(None, None, ())
+
+        # What this member says about itself in each hello.
         self._id = node_id
         self._cluster = cluster
-        self._group = group
-        self._voters = zlib.crc32(" ".join(sorted({node_id, *peers})).encode())
+        self._group = group  # the number of its set of voters
+        self._voters_checksum = zlib.crc32(" ".join(sorted({node_id, *peers})).encode())
         self._address = address
+        self._session = session
+
         self._wire = wire
         self._clock = clock
-        self._session = session
-        self._keep_warm_s = keep_warm_s
+        self._keep_warm_s = keep_warm_s  # the time between hellos while a link is down
         self._link_timeout_s = link_timeout_s
+
         self._peers = {peer: _Peer(Node(peer)) for peer in sorted(peers)}
         self._next_hello = clock()
-        self.learner = ""  # gets answers to its hellos, and nothing else (raft_learner.py)
-        self.refused = 0  # messages that were invalid, or not for us
+        self.learner = ""  # a future voter, which gets only answers to its hellos (raft_learner.py)
+        self.refused = 0  # counts the messages that were invalid, or not for us
 
     # --- called by the wire's owner ---------------------------------------------------------------
 
@@ -126,17 +132,14 @@ class Links(Transport):  # type: ignore[misc]
         (JournalError).
         """
         peer = self._peers.get(sender)
-        if peer is None and sender == self.learner and self._answer_learner(data):
+        if peer is None:
+            is_answered = sender == self.learner and self._answer_learner(data)
+            if not is_answered:
+                self.refused += 1
             return
-        message = None
-        if peer is not None:
-            try:
-                message = decode(data)
-            except OtherRaftProtocol as error:
-                _log_other_protocol(peer, error.version)
-            except ValueError as error:
-                log.debug("from %s: %s", sender, error)
-        if peer is None or message is None:
+
+        message = _decode_or_log(peer, data)
+        if message is None:
             self.refused += 1
         elif isinstance(message, PeerHello):
             self._on_hello(peer, message)
@@ -149,16 +152,18 @@ class Links(Transport):  # type: ignore[misc]
         return tuple(node for node, peer in self._peers.items() if peer.is_up)
 
     def tick(self) -> None:
-        """Send keep-alive messages when they are due, and mark silent peers as disconnected."""
+        """Mark silent peers as disconnected, and send keep-alive messages when they are due."""
         now = self._clock()
         for peer in self._peers.values():
             if peer.is_up and now - peer.heard_at > self._link_timeout_s:
                 self._mark_down(peer)
             if not peer.is_up:
                 self._redial_if_due(peer, now)
+
         if now >= self._next_hello:
-            are_up = all(peer.is_up for peer in self._peers.values())
-            self._next_hello = now + (self._link_timeout_s / 2 if are_up else self._keep_warm_s)
+            are_all_up = all(peer.is_up for peer in self._peers.values())
+            interval_s = self._link_timeout_s / 2 if are_all_up else self._keep_warm_s
+            self._next_hello = now + interval_s
             for peer in self._peers.values():
                 self._send_hello(peer)
 
@@ -169,13 +174,15 @@ class Links(Transport):  # type: ignore[misc]
         return True
 
     def send(self, node: Node, message: Body) -> bool:
+        """Send a Raft message to a peer. Return False if it is known not to arrive."""
         peer = self._peers.get(node.id)
         if peer is None or not peer.is_up:
             return False
-        if self._wire.send(node.id, encode_raft(self._session, peer.session, message)):
-            return True
-        self._mark_down(peer)
-        return False
+
+        is_sent = self._wire.send(node.id, encode_raft(self._session, peer.session, message))
+        if not is_sent:
+            self._mark_down(peer)
+        return is_sent
 
     def destroy(self) -> None:
         """Do nothing: the wire is closed by the code that opened it."""
@@ -183,53 +190,83 @@ class Links(Transport):  # type: ignore[misc]
     # --- sessions ---------------------------------------------------------------------------------
 
     def _on_hello(self, peer: _Peer, hello: PeerHello) -> None:
-        if (hello.cluster, hello.sender, hello.to) != (self._cluster, peer.node.id, self._id):
+        """Handle a peer's handshake or keep-alive, if the peer has the same cluster and voters."""
+        is_addressed_correctly = hello.sender == peer.node.id and hello.to == self._id
+        if hello.cluster != self._cluster or not is_addressed_correctly:
             self.refused += 1
             return
         if are_different_clusters(hello.founded, self.status().founded):
-            self._refuse(peer, "it belongs to another cluster of this name")
+            self._refuse_peer(peer, "it belongs to another cluster of this name")
             return
+
         if hello.address:
             self._wire.on_advertised(peer.node.id, hello.address)
+
         if hello.group != self._group:
             self._on_other_group(peer, hello.group)
-            return
-        if hello.voters != self._voters:
-            self._refuse(
+        elif hello.voters != self._voters_checksum:
+            self._refuse_peer(
                 peer,
                 "it has a different set of voters; give all nodes the same --peer, or add --join",
             )
-            return
+        else:
+            self._update_sessions(peer, hello)
+
+    def _update_sessions(self, peer: _Peer, hello: PeerHello) -> None:
+        """Learn the peer's session from its hello, and bring the link up once the peer knows ours.
+
+        ``hello.echo`` is our own session number, as far as the peer knows it.
+        """
         peer.greeted_at = self._clock()
+
+        # Session numbers start from the wall clock, and must rise even if a clock is set back.
         if hello.session < peer.session:
-            self._send_hello(peer)  # so that a peer whose clock was set back learns of it
+            self._send_hello(peer)  # Our echo tells the peer to choose a higher number.
             return
         if hello.echo > self._session:
             self._renew_session(hello.echo + 1)
-        is_new = hello.session > peer.session
-        if is_new:
+
+        is_new_session = hello.session > peer.session
+        if is_new_session:
             self._mark_down(peer)
             peer.session = hello.session
             peer.is_mismatch_logged = False
+
         if hello.echo == self._session:
             self._mark_up(peer)
             self.on_hello(peer.node.id, hello)
-        if is_new or hello.echo != self._session:
+
+        # Answer at once if the handshake is not yet complete on the peer's side.
+        if is_new_session or hello.echo != self._session:
             self._send_hello(peer)
 
     def _answer_learner(self, data: bytes) -> bool:
+        """Answer a hello from a future voter (a learner), which is testing its connection to us.
+
+        Returns:
+            False if the data is not a hello that is meant for this member.
+        """
         try:
             hello = decode(data)
         except ValueError:
             return False
         if not isinstance(hello, PeerHello) or hello.to != self._id:
             return False
-        answer = replace(hello, cluster=self._cluster, sender=self._id, group=self._group)
-        answer = replace(answer, session=self._session, echo=hello.session, address=self._address)
-        self._wire.send(self.learner, encode_hello(replace(answer, to=self.learner)))
+
+        answer = replace(
+            hello,
+            cluster=self._cluster,
+            sender=self._id,
+            to=self.learner,
+            group=self._group,
+            session=self._session,
+            echo=hello.session,
+            address=self._address,
+        )
+        self._wire.send(self.learner, encode_hello(answer))
         return True
 
-    def _refuse(self, peer: _Peer, why: str) -> None:
+    def _refuse_peer(self, peer: _Peer, why: str) -> None:
         """Disconnect an incompatible peer, so that its Raft messages are ignored; log why, once."""
         self.refused += 1
         self._mark_down(peer)
@@ -239,13 +276,11 @@ class Links(Transport):  # type: ignore[misc]
             log.error("no link to %s: %s", peer.node.id, why)
 
     def _on_other_group(self, peer: _Peer, group: int) -> None:
-        """Handle a handshake from a peer with an older or newer set of voters, without connecting.
-
-        A peer with an older set is sent our handshake, from which it learns that it is behind.
-        """
+        """Handle a hello from a peer with an older or newer set of voters, without connecting."""
         if group < self._group:
-            self._send_hello(peer)
+            self._send_hello(peer)  # From our hello, the peer learns that it is behind.
             return
+
         self.on_successor(peer.node.id)
         if not peer.is_mismatch_logged:
             peer.is_mismatch_logged = True
@@ -256,6 +291,7 @@ class Links(Transport):  # type: ignore[misc]
             )
 
     def _on_raft(self, peer: _Peer, message: Raft) -> None:
+        """Pass a Raft message to pysyncobj, unless either side has restarted since it was sent."""
         if message.session != peer.session or message.to_session != self._session:
             self.refused += 1
             return
@@ -263,6 +299,7 @@ class Links(Transport):  # type: ignore[misc]
         self._onMessageReceived(peer.node, message.body)
 
     def _renew_session(self, session: int) -> None:
+        """Switch to a higher session number, and start the handshake with every peer again."""
         self._session = session
         for peer in self._peers.values():
             self._mark_down(peer)
@@ -270,6 +307,7 @@ class Links(Transport):  # type: ignore[misc]
         self.on_new_session()
 
     def _mark_up(self, peer: _Peer) -> None:
+        """Record that the peer was just heard, and tell pysyncobj if its link was down."""
         peer.heard_at = self._clock()
         peer.dialled_at = math.inf
         if not peer.is_up:
@@ -287,38 +325,49 @@ class Links(Transport):  # type: ignore[misc]
             self._wire.reconnect(peer.node.id)
 
     def _mark_down(self, peer: _Peer) -> None:
+        """Tell pysyncobj that the peer's link is down, and send the next hellos sooner."""
         if peer.is_up:
             peer.is_up = False
             self._next_hello = min(self._next_hello, self._clock() + self._keep_warm_s)
             self._onNodeDisconnected(peer.node)
 
     def _send_hello(self, peer: _Peer) -> None:
-        # The echo tells the peer that we hear it, so it must end when we no longer do:
+        """Send a peer our handshake, which also serves as a keep-alive."""
+        # Echoing the peer's session tells it that we hear it, so we must stop when we no longer do:
         # 1. The peer's connection moves to a node that has taken our old address.
         # 2. Our hellos still reach the peer. If they echoed its session, it would think that the
-        #    link is up, and never dial us again.
-        is_heard = peer.is_up or self._clock() - peer.greeted_at <= self._link_timeout_s
+        #    link is up, and never reconnect to us.
+        is_peer_heard = peer.is_up or self._clock() - peer.greeted_at <= self._link_timeout_s
+        echo = peer.session if is_peer_heard else 0
+
         status = self.status()
         hello = PeerHello(
             cluster=self._cluster,
             sender=self._id,
             session=self._session,
-            echo=peer.session if is_heard else 0,
+            echo=echo,
             term=status.term,
             last_index=status.last_index,
             applied=status.applied,
             digest=status.digest,
             group=self._group,
             founded=status.founded,
-            voters=self._voters,
+            voters=self._voters_checksum,
             address=self._address,
             to=peer.node.id,
         )
         self._wire.send(peer.node.id, encode_hello(hello))
 
 
-def _log_other_protocol(peer: _Peer, version: int) -> None:
-    """Log a version mismatch, but only once: the peer says hello several times a second."""
-    if not peer.is_mismatch_logged:
-        peer.is_mismatch_logged = True
-        log.error("no link: %s", other_protocol(peer.node.id, version, "this node"))
+def _decode_or_log(peer: _Peer, data: bytes) -> PeerHello | Raft | None:
+    """Decode a peer's message. If it is invalid, log why and return None."""
+    try:
+        return decode(data)
+    except OtherRaftProtocol as error:
+        # Log a version mismatch only once: the peer says hello several times a second.
+        if not peer.is_mismatch_logged:
+            peer.is_mismatch_logged = True
+            log.error("no link: %s", other_protocol(peer.node.id, error.version, "this node"))
+    except ValueError as error:
+        log.debug("from %s: %s", peer.node.id, error)
+    return None

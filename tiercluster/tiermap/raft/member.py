@@ -70,16 +70,18 @@ class RaftMember(Generic[S]):
         session: int,
         was_sick: bool,
     ) -> None:
-        fsync = settings.fsync
-        path = settings.directory
-        peers = frozenset(node for node, _ in settings.peers)
+        """Open the member's files and sockets, and start the Raft algorithm on them."""
         marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
-        directory = DataDirectory(path, marker, fsync)
+        directory = DataDirectory(settings.directory, marker, settings.fsync)
         self._closers.append(directory.close)
-        journal = Journal(path, fsync, rewrite=was_sick)
+
+        journal = Journal(settings.directory, settings.fsync, rewrite=was_sick)
         self._closers.append(journal.close)
+
         self.wire = open_wire(settings)
         self._closers.append(self.wire.close)
+
+        peers = frozenset(node for node, _ in settings.peers)
         self.links = Links(
             node_id=settings.node_id,
             peers=peers,
@@ -93,25 +95,26 @@ class RaftMember(Generic[S]):
             address=settings.advertised,
         )
         self.admission = VoterAdmission(
-            peers,
-            directory.admitted,
-            self._clock(),
-            settings.bootstrap_timeout_s,
+            peers=peers,
+            admitted=directory.admitted,
+            now=self._clock(),
+            timeout_s=settings.bootstrap_timeout_s,
             least=least_index(settings),
         )
         self.consensus = HardenedSyncObj(
             node_id=settings.node_id,
             peers=peers,
-            conf=_conf(settings),
+            conf=_build_library_conf(settings),
             links=self.links,
             journal=journal,
-            snapshots=SnapshotStore(path / "snapshot", fsync),
+            snapshots=SnapshotStore(settings.directory / "snapshot", settings.fsync),
             admission=self.admission,
             admit=directory.admit,
             application=application,
             clock=self._clock,
             first_request_id=session,
         )
+
         self.consensus.use_poller(self)
         self.consensus.addOnTickCallback(self.links.tick)
         self.wire.deliver = self.links.receive
@@ -141,26 +144,29 @@ class RaftMember(Generic[S]):
         self.consensus.append(entry)
 
     def counters(self) -> RaftCounters:
-        settings = self._settings
+        """Return this member's error counts, together with its current set of voters."""
+        peer_ids = dict(self._settings.peers).keys()
         return RaftCounters(
-            self.wire.denied,
-            self.links.refused,
-            self.consensus.digests.mismatches,
-            self.consensus.failed_frames,
-            settings.group,
-            tuple(sorted((settings.node_id, *dict(settings.peers)))),
+            denied=self.wire.denied,
+            refused=self.links.refused,
+            digest_mismatches=self.consensus.digests.mismatches,
+            failed_frames=self.consensus.failed_frames,
+            group=self._settings.group,
+            voters=tuple(sorted([self._settings.node_id, *peer_ids])),
         )
 
     def close(self) -> None:
-        """Close sockets, files and lock. Ignores JournalError, which has already been reported."""
+        """Close the sockets, the files and the directory's lock, in reverse order of opening."""
         while self._closers:
+            close_resource = self._closers.pop()
             try:
-                self._closers.pop()()
+                close_resource()
             except JournalError:
-                continue
+                continue  # The disk's failure has already been reported.
 
 
-def _conf(settings: RaftSettings) -> SyncObjConf:
+def _build_library_conf(settings: RaftSettings) -> SyncObjConf:
+    """Translate our settings into the configuration of the Raft library, pysyncobj."""
     return library_conf(
         autoTick=False,
         autoTickPeriod=settings.tick_s,
@@ -177,5 +183,5 @@ def _conf(settings: RaftSettings) -> SyncObjConf:
         commandsWaitLeader=False,
         commandsQueueSize=2 * settings.inbox_limit,
         logCompactionMinEntries=settings.compact_entries,
-        logCompactionMinTime=10**9,
+        logCompactionMinTime=10**9,  # Compact because of the log's length, never its age.
     )

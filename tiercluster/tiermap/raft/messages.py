@@ -1,4 +1,4 @@
-"""The messages between members: one CBOR array for each, with every field checked.
+"""Encodes and validates the messages between Raft members, each as one CBOR array.
 
     [version, "hello", cluster, sender, session, echo, term, last_index, applied, digest,
      group, founded, voters, address]
@@ -93,7 +93,9 @@ LogEntry = tuple[Annotated[bytes, Size(MAX_MESSAGE_BYTES, least=1)], Unsigned, U
 
 
 def _check_consecutive(entries: tuple[LogEntry, ...]) -> None:
-    if any(later != index + 1 for (_, index, _), (_, later, _) in pairwise(entries)):
+    """Raise ValueError unless each log entry's index is one above that of the entry before."""
+    indices = [index for _, index, _ in entries]
+    if any(later != earlier + 1 for earlier, later in pairwise(indices)):
         raise ValueError("the indices of log entries are not consecutive")
 
 
@@ -212,7 +214,8 @@ def encode_hello(hello: PeerHello) -> bytes:
 def encode_raft(session: int, to_session: int, body: Body) -> bytes:
     """Encode a message of pysyncobj; raise KeyError if this protocol does not know its kind."""
     kind = _KIND_OF[body["type"], frozenset(body)]
-    fields = form_of(_KINDS[kind][1]).plain(body)
+    _, message_class = _KINDS[kind]
+    fields = form_of(message_class).plain(body)
     return dumps([PROTOCOL, "raft", session, to_session, kind, *fields])
 
 
@@ -229,8 +232,12 @@ def decode(data: bytes) -> PeerHello | Raft:
         case [int(_), "hello", *fields]:
             return from_plain(PeerHello, fields)
         case [int(_), "raft", session, to_session, str(kind), *fields] if kind in _KINDS:
-            library_type, cls = _KINDS[kind]
-            session, to_session = map(form_of(Unsigned).unpack, (session, to_session))
-            return Raft(session, to_session, {"type": library_type, **from_plain(cls, fields)})
+            library_type, message_class = _KINDS[kind]
+            check_unsigned = form_of(Unsigned).unpack
+            return Raft(
+                session=check_unsigned(session),
+                to_session=check_unsigned(to_session),
+                body={"type": library_type, **from_plain(message_class, fields)},
+            )
         case _:
             raise ValueError("not a message of this protocol")

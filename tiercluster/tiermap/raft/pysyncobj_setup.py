@@ -1,4 +1,4 @@
-"""Checks and restricts pysyncobj at import: its version, options, pickle and pipes.
+"""Makes the Raft library pysyncobj safe to use, above all by restricting what it unpickles.
 
 The library pickles log entries (method id, arguments). Our transport and our snapshots use CBOR, so
 nothing else is ever unpickled, and an entry may hold plain values only (H11). Protocol 4 writes
@@ -54,8 +54,8 @@ MAX_COMMAND_BYTES = MAX_FRAME_BYTES + 64  # a frame as the library wraps it
 PROTOCOL = 4
 MAX_STEPS = 64  # a call of the one replicated method takes nine
 
-# Each opcode is followed by a fixed number of bytes, or (_COUNTED) a length and that many bytes.
-_PLAIN = {
+# The allowed opcodes that are followed by a fixed number of bytes.
+_FIXED_ARGUMENT_BYTES = {
     pickle.PROTO: 1,
     pickle.FRAME: 8,
     pickle.STOP: 0,
@@ -74,7 +74,8 @@ _PLAIN = {
     pickle.TUPLE2: 0,
     pickle.TUPLE3: 0,
 }
-_COUNTED = {
+# The allowed opcodes that are followed by a length, and then that many bytes.
+_LENGTH_FORMATS = {
     pickle.SHORT_BINBYTES: struct.Struct("<B"),
     pickle.BINBYTES: struct.Struct("<I"),
     pickle.SHORT_BINUNICODE: struct.Struct("<B"),
@@ -108,31 +109,35 @@ def loads(data: bytes | str) -> Any:
 
 def check(data: bytes) -> None:
     """Raise pickle.UnpicklingError unless the pickle is complete, short, and of allowed opcodes."""
-    at = 0
+    offset = 0
     for _ in range(MAX_STEPS):
-        step = data[at : at + 1]
-        at = _after(data, step, at + 1)
-        if at > len(data):
+        opcode = data[offset : offset + 1]
+        offset = _skip_argument(data, opcode, offset + 1)
+        if offset > len(data):
             raise pickle.UnpicklingError("cut short")
-        if step == pickle.STOP:
+        if opcode == pickle.STOP:
             return
     raise pickle.UnpicklingError(f"more than {MAX_STEPS} steps")
 
 
-def _after(data: bytes, step: bytes, at: int) -> int:
-    """Skip the argument of the pickle opcode ``step``, and return the offset of the next opcode.
+def _skip_argument(data: bytes, opcode: bytes, offset: int) -> int:
+    """Skip a pickle opcode's argument at ``offset``, and return the offset of the next opcode.
 
-    The argument begins at offset ``at``. Raises pickle.UnpicklingError if the opcode is not
-    allowed, or if the argument's length field is cut short.
+    Raises:
+        pickle.UnpicklingError: The opcode is not allowed, or its length field is cut short.
     """
-    if step in _PLAIN:
-        return at + _PLAIN[step]
-    form = _COUNTED.get(step)
-    if form is None:
-        raise pickle.UnpicklingError(f"step {step!r} is not allowed in a log entry")
-    if at + form.size > len(data):
+    if opcode in _FIXED_ARGUMENT_BYTES:
+        return offset + _FIXED_ARGUMENT_BYTES[opcode]
+
+    length_format = _LENGTH_FORMATS.get(opcode)
+    if length_format is None:
+        raise pickle.UnpicklingError(f"step {opcode!r} is not allowed in a log entry")
+
+    content_offset = offset + length_format.size
+    if content_offset > len(data):
         raise pickle.UnpicklingError("cut short")
-    return at + form.size + int(form.unpack_from(data, at)[0])
+    (length,) = length_format.unpack_from(data, offset)
+    return content_offset + int(length)
 
 
 def dumps(value: object, protocol: int | None = None) -> bytes:
@@ -181,18 +186,20 @@ def close_pipe(notifier: PipeNotifier | None) -> None:
 
 
 def is_append(command: bytes) -> bool:
-    """Return whether a pickled Raft log command is a method call with one bytes argument.
+    """Return whether a Raft log command is a pickled method call with one bytes argument.
 
     That is the form of `HardenedSyncObj.append`, the only call that peers may propose.
     """
-    if command[:1] != REGULAR or len(command) > MAX_COMMAND_BYTES:
+    if not command.startswith(REGULAR) or len(command) > MAX_COMMAND_BYTES:
         return False
+
     try:
-        call = loads(command[1:])
-    except Exception:  # noqa: BLE001  # torn pickles raise nearly anything
+        call = loads(command.removeprefix(REGULAR))
+    except Exception:  # noqa: BLE001  # Unpickling damaged data can raise nearly anything.
         return False
+
     match call:
-        case (int(), (bytes(),)):
+        case (int(), (bytes(),)):  # the method's id, and its arguments
             return True
         case _:
             return False
@@ -202,8 +209,11 @@ def frame_of(command: bytes) -> bytes | None:
     """Extract the application's command from a Raft log entry; None for a no-op or a barrier."""
     if not is_append(command):
         return None
-    _, (frame,) = loads(command[1:])
-    return None if frame[:1] == BARRIER else bytes(frame[1:])
+
+    _method_id, (frame,) = loads(command.removeprefix(REGULAR))
+    if frame.startswith(BARRIER):
+        return None
+    return bytes(frame[len(COMMAND) :])
 
 
 def call_back(callback: Callable[..., None] | None, result: Any, reason: int) -> None:

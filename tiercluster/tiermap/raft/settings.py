@@ -26,9 +26,8 @@ class RaftKeys:
 
     public: bytes
     secret: bytes
-    peers: tuple[
-        tuple[str, bytes], ...
-    ]  # (node id, public key) of every other voter, and a learner
+    # The node id and public key of every other voter, and of a node that is about to become one.
+    peers: tuple[tuple[str, bytes], ...]
 
     def __repr__(self) -> str:
         return f"RaftKeys(public={self.public.decode()}, {len(self.peers)} peers)"
@@ -70,20 +69,34 @@ class RaftSettings:
     batch_bytes: int = 2**20
 
     def __post_init__(self) -> None:
+        self._check_voters()
+        self._check_limits()
+
+        if self.keys is not None:
+            peers_with_keys = {node for node, _ in self.keys.peers}
+            if any(node not in peers_with_keys for node, _ in self.peers):
+                raise ValueError("every peer needs a public key")
+
+    def _check_voters(self) -> None:
+        """Raise ValueError unless each voter has an id of its own, and a valid address."""
         ids = [self.node_id, *(node for node, _ in self.peers)]
         if not all(ids) or len(set(ids)) != len(ids):
             raise ValueError(f"voters need distinct, non-empty ids: {ids}")
-        for address in (self.raft_address, *(address for _, address in self.peers)):
+
+        peer_addresses = [address for _, address in self.peers]
+        for address in (self.raft_address, *peer_addresses):
             _, _, port = address.rpartition(":")
             if not port.isdigit() or not 0 < int(port) < 2**16:
                 raise ValueError(f"{address!r} is not HOST:PORT")
+
+    def _check_limits(self) -> None:
+        """Raise ValueError if the timeouts or the size limits do not fit together."""
         if self.election_min_s <= 3 * self.heartbeat_s:
             raise ValueError("election_min_s must be more than three heartbeats")
         if not self.election_min_s < self.election_max_s <= self.link_timeout_s:
             raise ValueError("election_min_s < election_max_s <= link_timeout_s must hold")
+
         if self.compact_entries < 2 or self.inbox_limit < 1:
             raise ValueError("compact_entries must be at least 2, inbox_limit at least 1")
         if not MAX_FRAME_BYTES < self.batch_bytes <= MAX_MESSAGE_BYTES // 2:
             raise ValueError("batch_bytes must hold a frame and fit a message twice")
-        if self.keys is not None and not set(ids[1:]) <= {n for n, _ in self.keys.peers}:
-            raise ValueError("every peer needs a public key")

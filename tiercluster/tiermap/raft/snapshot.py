@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from .files import DamagedError, read_file, replace_durably, seal_record, unseal_record
-from .journal import Entry
+from .journal import Entry, index_of
 from .settings import MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES
 
 MAGIC = b"tcS1"
@@ -34,7 +35,8 @@ class Snapshot:
 
     @property
     def index(self) -> int:
-        return self.last[1]
+        """The index of the last log entry that the snapshot covers."""
+        return index_of(self.last)
 
 
 def encode(snapshot: Snapshot) -> bytes:
@@ -44,9 +46,16 @@ def encode(snapshot: Snapshot) -> bytes:
 def decode(path: Path, data: bytes) -> Snapshot:
     """Decode a snapshot; raise DamagedError for anything but the output of `encode`."""
     snapshot = unseal_record(Snapshot, path, MAGIC, data, MAX_SNAPSHOT_BYTES)
-    if snapshot.index != snapshot.previous[1] + 1:
+    if snapshot.index != index_of(snapshot.previous) + 1:
         raise DamagedError(f"{path} holds no snapshot")
     return snapshot
+
+
+class _Transfer(NamedTuple):
+    """An encoded snapshot that is being sent to a follower, and how much of it has been sent."""
+
+    data: bytes
+    sent_bytes: int
 
 
 @dataclass(slots=True)
@@ -55,9 +64,9 @@ class SnapshotStore:
 
     path: Path
     fsync: bool = True
-    _sending: dict[object, tuple[bytes, int]] = field(default_factory=dict)
-    _arriving: bytearray | None = None
-    _arriving_from: object = None
+    _sending: dict[object, _Transfer] = field(default_factory=dict)  # by follower
+    _received_bytes: bytearray | None = None
+    _current_sender: object = None
 
     def read(self) -> Snapshot | None:
         """Read the snapshot on disk; return None if there is none.
@@ -85,38 +94,50 @@ class SnapshotStore:
         """
         data, is_first, is_last = chunk
         if is_first:
-            self._arriving = bytearray()
-            self._arriving_from = sender
-        if self._arriving is None or self._arriving_from != sender:
+            self._received_bytes = bytearray()
+            self._current_sender = sender
+
+        if self._received_bytes is None or self._current_sender != sender:
+            return None  # We have missed the start of this snapshot.
+        if len(self._received_bytes) + len(data) > MAX_SNAPSHOT_BYTES:
+            self._received_bytes = None
             return None
-        if len(self._arriving) + len(data) > MAX_SNAPSHOT_BYTES:
-            self._arriving = None
-            return None
-        self._arriving += data
+
+        self._received_bytes += data
         if not is_last:
             return None
-        whole = bytes(self._arriving)
-        self._arriving = None
+
+        encoded_snapshot = bytes(self._received_bytes)
+        self._received_bytes = None
         try:
-            return decode(Path(f"snapshot from {sender}"), whole)
+            return decode(Path(f"snapshot from {sender}"), encoded_snapshot)
         except DamagedError:
             return None
 
     # --- the part of pysyncobj's Serializer that is still called --------------------------------
 
     def getTransmissionData(self, transmissionID: object) -> Chunk | None:
-        data, at = self._sending.get(transmissionID) or (
-            read_file(self.path, MAX_SNAPSHOT_BYTES),
-            0,
-        )
-        if data is None:
-            return None
-        chunk = data[at : at + SNAPSHOT_CHUNK_BYTES]
-        if chunk:
-            self._sending[transmissionID] = data, at + len(chunk)
-        else:
+        """Return the next chunk to send to a follower, or None if there is no snapshot.
+
+        pysyncobj calls this repeatedly, with the follower as the id. The last chunk is empty.
+        """
+        transfer = self._sending.get(transmissionID)
+        if transfer is None:
+            data = read_file(self.path, MAX_SNAPSHOT_BYTES)
+            if data is None:
+                return None
+            transfer = _Transfer(data, sent_bytes=0)
+
+        start = transfer.sent_bytes
+        chunk = transfer.data[start : start + SNAPSHOT_CHUNK_BYTES]
+        is_first = start == 0
+        is_last = not chunk
+
+        if is_last:
             self._sending.pop(transmissionID, None)
-        return chunk, at == 0, not chunk
+        else:
+            self._sending[transmissionID] = _Transfer(transfer.data, sent_bytes=start + len(chunk))
+        return chunk, is_first, is_last
 
     def cancelTransmisstion(self, id: object) -> None:
         self._sending.pop(id, None)
