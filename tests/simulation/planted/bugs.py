@@ -255,7 +255,7 @@ BUGS: dict[str, Bug] = (
             ("disk", "operator"),
         ),
         "a second chance for an entry that was replaced": Bug(
-            wrapped(SecondChance, "_arrived", _takes_the_dead),
+            wrapped(SecondChance, "_repack_read_entries", _takes_the_dead),
             10,
             only(OLDER),
             ("disk",),

@@ -61,7 +61,7 @@ def _disk_goes_unnoticed(original: Any) -> Any:
 
 def _drops_in_silence(self: Tiering, allowed_bytes: int, reason: str) -> None:
     blocks = self._packed.warm.blocks
-    while blocks.size_bytes and self._above() > 2 * self._packed.warm.capacity:
+    while blocks.size_bytes and self._warm_excess_bytes() > 2 * self._packed.warm.capacity:
         self._packed.drop(blocks, (blocks.first,))
 
 

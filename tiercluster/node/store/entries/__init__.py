@@ -1,1 +1,1 @@
-"""Where values are: the directory, moves between tiers, reads, writes and scans. Pure."""
+"""Where a node's entries are, and how they are read, written, scanned and moved. No I/O."""

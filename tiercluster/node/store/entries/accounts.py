@@ -84,6 +84,7 @@ class Account:
         self.refused += 1
 
     def max_entry_bytes(self, part_bytes: float) -> float:
+        """Return the bytes left for ordinary entries while large values take ``part_bytes``."""
         return self.share_bytes - part_bytes / self.part_factor
 
     def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
@@ -94,7 +95,8 @@ class Account:
         eviction goes somewhat below the limit.
         """
         room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
-        return self.valuable_bytes + size_bytes <= SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)
+        protected_bytes = SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)
+        return self.valuable_bytes + size_bytes <= protected_bytes
 
     def max_part_bytes(self, value_bytes: int) -> float:
         """Return the bytes that the namespace's large values may use on this node.
@@ -102,9 +104,13 @@ class Account:
         As on a full disk, ordinary entries may claim half of the share, unless a single value of
         ``value_bytes`` needs more.
         """
-        share = self.share_bytes
-        claimed = min(share // 2, max(share - value_bytes / self.part_factor, share // SLACK_SHARE))
-        return (share - min(self.entry_bytes, claimed)) * self.part_factor
+        share_bytes = self.share_bytes
+        beside_value_bytes = max(
+            share_bytes - value_bytes / self.part_factor, share_bytes // SLACK_SHARE
+        )
+        claimable_bytes = min(share_bytes // 2, beside_value_bytes)
+        claimed_bytes = min(self.entry_bytes, claimable_bytes)
+        return (share_bytes - claimed_bytes) * self.part_factor
 
 
 class Accounts(dict[bytes | None, Account]):
@@ -126,30 +132,38 @@ class Accounts(dict[bytes | None, Account]):
 
     def of(self, key: bytes) -> Account | None:
         """Return the account of the key's namespace, or None if that has no quota."""
-        return self.get(key[1 : 1 + key[0]] if key[1] else scope_of(key))
+        # A key starts with the length of its namespace. An internal namespace begins with a zero
+        # byte, and its keys are charged to the user namespace that they serve.
+        namespace = key[1 : 1 + key[0]] if key[1] else scope_of(key)
+        return self.get(namespace)
 
     def charge(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Charge newly stored entries to the accounts of their namespaces."""
         for key, value in zip(keys, values, strict=True):
-            if account := self.of(key):
+            account = self.of(key)
+            if account:
                 size_bytes = len(key) + len(value) + ENTRY_BYTES
                 account.written_bytes += size_bytes
                 if key.startswith(SHARED):
-                    self._track(account, key, size_bytes)
+                    self._track_shared_key(account, key, size_bytes)
 
-    def _track(self, account: Account, key: bytes, size_bytes: int) -> None:
+    def _track_shared_key(self, account: Account, key: bytes, size_bytes: int) -> None:
+        """Remember an account's key in a shared namespace, evicting its oldest key if needed."""
         account.shared[key] = size_bytes
         account.shared.move_to_end(key)
         if len(account.shared) > MAX_SHARED_KEYS:
-            oldest, _ = account.shared.popitem(last=False)
-            self._forget(oldest, slot_of(oldest))
+            oldest_key, _ = account.shared.popitem(last=False)
+            self._forget(oldest_key, slot_of(oldest_key))
             account.evicted += 1
 
     def note_used(self, positions: Sequence[int]) -> None:
+        """Record the hot tier's entries at these positions as the most recently used."""
         self.cover(max(positions, default=0) + 1)
         for position in positions:
-            self.used_at[position] = self.clock = self.clock + 1
+            self.clock += 1
+            self.used_at[position] = self.clock
 
     def cover(self, count: int) -> None:
         """Grow the array of last-use times to ``count`` items. New items count as oldest."""
-        self.used_at.frombytes(bytes(8 * max(count - len(self.used_at), 0)))
+        missing_count = max(count - len(self.used_at), 0)
+        self.used_at.frombytes(bytes(self.used_at.itemsize * missing_count))

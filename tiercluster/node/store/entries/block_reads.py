@@ -1,4 +1,4 @@
-"""Reads packed entries by address, a portion at a time, so that other requests get their turn.
+"""Reads entries from compressed blocks, a portion at a time, so that other requests can run too.
 
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
 that are left are then FAILED or LATER, never absent.
@@ -68,17 +68,20 @@ class BlockReads(Job):
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store
         self._queue = queue
-        # For values and for heads: an address being read -> other readers of the same batch.
-        self._on_disk: tuple[dict[int, _Readers], ...] = {}, {}
-        self.ready: deque[Reading] = deque()  # whose next portion waits for a turn
-        self._waiting = self._held_bytes = 0
+        # The addresses that the disk is reading, each with the other requests that wait for the
+        # same batch. The tuple is indexed by `Reading.heads`, because reads of heads omit the
+        # values.
+        self._reads_in_flight: tuple[dict[int, _Readers], ...] = {}, {}
+        self.ready: deque[Reading] = deque()  # the requests whose next portion waits for a turn
+        self._waiting = 0  # the number of entries that all unfinished requests want
+        self._held_bytes = 0  # the size of the values that those requests have read so far
         self.shed = 0
 
     def start(self, reading: Reading, now: float) -> None:
         """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
         self._waiting += len(reading.wanted)
         if self._waiting > MAX_WAITING:
-            self._end(reading, now)
+            self._finish(reading, now)
         else:
             self._read_portion(reading, now)
 
@@ -103,104 +106,149 @@ class BlockReads(Job):
         return is_within_budget and not self._queue.are_reads_paused
 
     def _read_portion(self, reading: Reading, now: float) -> None:
+        """Request the next portion of a request's entries.
+
+        Entries in memory are unpacked at once. Those on the disk are requested in batches, unless
+        the disk is already reading them for another request.
+        """
         store = self._store
-        on_disk = self._on_disk[reading.heads]
+        reads_in_flight = self._reads_in_flight[reading.heads]
         batch: _Batch = {}
-        total = batch_bytes = 0
-        # Every request gets a first portion. Hundreds may hold theirs while they wait for the disk.
+        requested_bytes = 0
+        batch_bytes = 0
+        # Even if memory is short, every request gets a first portion. That portion is then small,
+        # because hundreds of requests may hold theirs while they wait for the disk.
         portion_bytes = PORTION_BYTES if self._has_memory or reading.heads else SMALL_PORTION_BYTES
-        reading.waiting += 1  # until the whole portion is requested
-        for below in reading.wanted[reading.begun : reading.begun + PORTION]:
+
+        reading.waiting += 1  # so that the request cannot finish before the loop has ended
+        for location in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
-            tier_index, serial, size_bytes = store.locate(below.address)
+            tier_index, serial, size_bytes = store.locate(location.address)
             size_bytes = read_bytes(size_bytes, reading.heads)
-            total += size_bytes
+            requested_bytes += size_bytes
+
             if tier_index == GONE or store.is_out(tier_index):
-                reading.fetched[below.address] = None if tier_index == GONE else OUT
-            elif not serial:
-                self._keep(reading, below, store.unpack(*below, tier_index, now, reading.heads))
-            elif below.address in on_disk:
+                reading.fetched[location.address] = None if tier_index == GONE else OUT
+            elif not serial:  # the block is in memory
+                record = store.unpack(
+                    location.slot, location.address, tier_index, now, reading.heads
+                )
+                self._store_result(reading, location, record)
+            elif location.address in reads_in_flight:
                 reading.waiting += 1
-                on_disk[below.address].append((reading, below))
+                reads_in_flight[location.address].append((reading, location))
             else:
-                batch[below] = serial
-                batch_bytes = batch_bytes + size_bytes
+                batch[location] = serial
+                batch_bytes += size_bytes
+
             if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch = {}
                 batch_bytes = 0
-            if total >= portion_bytes or total >= reading.max_bytes:
+            if requested_bytes >= portion_bytes or requested_bytes >= reading.max_bytes:
                 break
+
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
-        self._done(reading, 1, now, may_continue=False)
+        self._count_finished(reading, 1, now, may_continue=False)
 
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
+        """Queue a batch of entries for the disk, and let other requests share the result."""
         reading.waiting += len(batch)
-        others: _Readers = []
-        addresses = [below.address for below in batch]
-        self._on_disk[reading.heads].update(dict.fromkeys(addresses, others))
-        deliver = partial(self._arrived, reading, batch, others)
-        where = [*batch.values()], [address % MAX_ENTRIES for address in addresses]
-        if not self._queue.read(
-            *where, deliver, now, reading.until, size_bytes, reading.heads, reading.is_urgent
-        ):
+        other_readers: _Readers = []
+        addresses = [location.address for location in batch]
+        self._reads_in_flight[reading.heads].update(dict.fromkeys(addresses, other_readers))
+
+        deliver = partial(self._handle_disk_result, reading, batch, other_readers)
+        is_queued = self._queue.read(
+            numbers=[*batch.values()],
+            ordinals=[address % MAX_ENTRIES for address in addresses],
+            deliver=deliver,
+            now=now,
+            until=reading.until,
+            size_bytes=size_bytes,
+            heads=reading.heads,
+            is_urgent=reading.is_urgent,
+        )
+        if not is_queued:
             deliver(SHED, now)
 
-    def _arrived(
+    def _handle_disk_result(
         self,
         reading: Reading,
         batch: _Batch,
-        others: _Readers,
-        read: Excerpts | Failure,
+        other_readers: _Readers,
+        excerpts: Excerpts | Failure,
         now: float,
     ) -> None:
+        """Pass the disk's answer for a batch to its request, and to those that share the read."""
         results: list[Record | Unknown | None]
-        if not isinstance(read, Failure):
-            results = list(map(record_of, read))
-        elif read.kind is FailureKind.SHED:
+        if not isinstance(excerpts, Failure):
+            results = list(map(record_of, excerpts))
+        elif excerpts.kind is FailureKind.SHED:
             self.shed += len(batch)
             results = [LATER] * len(batch)
+        elif excerpts.kind is FailureKind.CORRUPT:
+            results = [None] * len(batch)
         else:
-            results = [None if read.kind is FailureKind.CORRUPT else FAILED] * len(batch)
-        for below, result in zip(batch, results, strict=True):
-            del self._on_disk[reading.heads][below.address]
-            self._keep(reading, below, result)
-            if result is None:  # damaged, unless it has died meanwhile
-                self._store.discard(*below)
-        for other, below in others:
-            self._keep(other, below, reading.fetched[below.address])
-        self._done(reading, len(batch), now)
-        for other, _ in others:
-            self._done(other, 1, now)
+            results = [FAILED] * len(batch)
 
-    def _keep(self, reading: Reading, below: NeedsFetch, result: Record | Unknown | None) -> None:
+        for location, result in zip(batch, results, strict=True):
+            del self._reads_in_flight[reading.heads][location.address]
+            self._store_result(reading, location, result)
+            if result is None:  # the entry is damaged, or has been removed meanwhile
+                self._store.discard(location.slot, location.address)
+        for other_reading, location in other_readers:
+            self._store_result(other_reading, location, reading.fetched[location.address])
+
+        self._count_finished(reading, len(batch), now)
+        for other_reading, _ in other_readers:
+            self._count_finished(other_reading, 1, now)
+
+    def _store_result(
+        self, reading: Reading, location: NeedsFetch, result: Record | Unknown | None
+    ) -> None:
+        """Add one entry's result to a request, and count the memory that its value takes."""
         if isinstance(result, Record) and result.value:
             if reading.heads:
                 result = result._replace(value=head_of(result.value, result.flags))
             reading.held_bytes += len(result.value)
             self._held_bytes += len(result.value)
-        reading.is_failed |= result is FAILED  # a failing disk delays a request only once
-        reading.fetched[below.address] = result
 
-    def _done(self, reading: Reading, count: int, now: float, may_continue: bool = True) -> None:
+        reading.is_failed |= result is FAILED  # a failing disk delays a request only once
+        reading.fetched[location.address] = result
+
+    def _count_finished(
+        self, reading: Reading, count: int, now: float, may_continue: bool = True
+    ) -> None:
+        """Count some of a request's reads as finished. After the last one, continue or finish it.
+
+        Without ``may_continue``, the next portion waits for a later turn of the event loop.
+        """
         reading.waiting -= count
         if reading.waiting:
             return
+
         has_room = reading.held_bytes < reading.max_bytes and self._has_memory
-        is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
-        if is_over or not (has_room or reading.heads):
-            self._end(reading, now)
+        is_finished = (
+            reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
+        )
+        if is_finished or not (has_room or reading.heads):
+            self._finish(reading, now)
         elif may_continue:
             self._read_portion(reading, now)
         else:
             self.ready.append(reading)
 
-    def _end(self, reading: Reading, now: float) -> None:
-        left = [below.address for below in reading.wanted[reading.begun :]]
-        reading.fetched.update(dict.fromkeys(left, FAILED if reading.is_failed else LATER))
-        if left and reading.held_bytes < reading.max_bytes:  # else it has all that it asked for
-            self.shed += len(left)
+    def _finish(self, reading: Reading, now: float) -> None:
+        """Finish a request: mark its unread entries as FAILED or LATER, and call its callback."""
+        unread_addresses = [location.address for location in reading.wanted[reading.begun :]]
+        unread_result = FAILED if reading.is_failed else LATER
+        reading.fetched.update(dict.fromkeys(unread_addresses, unread_result))
+        has_reached_own_limit = reading.held_bytes >= reading.max_bytes
+        if unread_addresses and not has_reached_own_limit:
+            self.shed += len(unread_addresses)
+
         self._waiting -= len(reading.wanted)
         self._held_bytes -= reading.held_bytes
         reading.then(now)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
+from typing import NamedTuple
 
 from tiercluster.node.common.cold_messages import ColdTrim, ColdWritten
 from tiercluster.node.common.failures import Failure, FailureKind
@@ -23,7 +24,13 @@ from .entry_store import EntryStore
 MESSAGE_BYTES = 2**20  # one block may be larger
 PAUSE_S = 0.02  # after a failure
 
-_Chosen = list[tuple[int, bytes, Blocks]]  # number and content of each block, and where it is
+
+class _BlockToWrite(NamedTuple):
+    """A block that has been chosen for the disk, and the collection in memory that holds it."""
+
+    number: int
+    data: bytes
+    source: Blocks
 
 
 class BlockWriter(Job):
@@ -67,30 +74,42 @@ class BlockWriter(Job):
 
         Does nothing while another write is in flight.
         """
-        is_open = self._store.is_disk_writable
+        is_disk_writable = self._store.is_disk_writable
         self._budget.borrow()
         is_busy = self.blocks_under_way or now < self._pause_until
-        if is_busy or not is_open or self._log.waits_for_clock_hand:
+        if is_busy or not is_disk_writable or self._log.waits_for_clock_hand:
             return
-        chosen: _Chosen = []
-        size = 0
-        most = min(MESSAGE_BYTES, self._budget.log_room // DUE_SHARE)
-        for candidate in chain(self._leaving(), self._of_warm(excess_bytes)):
-            chosen.append(candidate)
-            size += len(candidate[1])
-            if size >= most:
+
+        batch = self._choose_batch(excess_bytes)
+        size_bytes = sum([len(block.data) for block in batch])
+        self._budget.note_write(size_bytes)
+        # Now that the budget knows the size of this write, the log may have to make room first.
+        if not batch or self._log.waits_for_clock_hand:
+            return
+
+        self.blocks_under_way = len(batch)
+        first_serial = self._log.reserve(len(batch))
+        data_with_serials = tuple(enumerate([block.data for block in batch], first_serial))
+
+        # The log's limit may be less than this one write, if it was lowered when a nearly empty
+        # disk was full. Only a successful write lets the limit rise again, so the write must not be
+        # refused for it. Instead it may evict everything else, and the disk decides whether it
+        # fits.
+        capacity = max(self._budget.log_room, size_bytes + HEADER_BYTES * len(batch))
+        on_answer = partial(self._finish_write, batch, first_serial, capacity)
+        self._queue.write(data_with_serials, capacity, on_answer, now)
+
+    def _choose_batch(self, excess_bytes: int) -> list[_BlockToWrite]:
+        """Choose the blocks for one write: first the queued ones, then the warm tier's oldest."""
+        max_bytes = min(MESSAGE_BYTES, self._budget.log_room // DUE_SHARE)
+        batch = []
+        size_bytes = 0
+        for block in chain(self._queued_blocks(), self._oldest_warm_blocks(excess_bytes)):
+            batch.append(block)
+            size_bytes += len(block.data)
+            if size_bytes >= max_bytes:
                 break
-        self._budget.note_write(size)
-        if chosen and not self._log.waits_for_clock_hand:
-            self.blocks_under_way = len(chosen)
-            first = self._log.reserve(len(chosen))
-            blocks = tuple(enumerate([data for _, data, _ in chosen], first))
-            # The limit may be less than this one write: a disk that held one small block was full,
-            # so its limit sank to less than that block. If the write were refused for it, no write
-            # would ever succeed, and only one that does lets the limit rise again. So the write
-            # takes the place of all else, and the disk itself says whether it has the room.
-            capacity = max(self._budget.log_room, size + HEADER_BYTES * len(blocks))
-            self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
+        return batch
 
     def make_way_for_files(self, now: float) -> None:
         """Shrink the disk log if large values or persistent entries need its space.
@@ -101,7 +120,8 @@ class BlockWriter(Job):
         if not self._is_too_large or self._log.waits_for_clock_hand or self._is_trimming:
             return
         if self._store.is_disk_writable and now >= self._pause_until:
-            self._trim(max(self._budget.log_bytes - 1, 0), now)
+            # Asking for one byte less deletes exactly the oldest segment file.
+            self._start_trim(max(self._budget.log_bytes - 1, 0), now)
 
     def give_way(self, now: float) -> None:
         """Shrink the log if the tier is too large for its file system, even while out of service.
@@ -109,21 +129,22 @@ class BlockWriter(Job):
         This does not wait for live entries to be moved, since there may be no space for them.
         """
         if self._is_too_large and not self._is_trimming and now >= self._pause_until:
-            self._trim(
-                max(self._budget.log_target, self._budget.log_bytes - self._budget.excess_bytes),
-                now,
-            )
+            budget = self._budget
+            max_bytes = max(budget.log_target, budget.log_bytes - budget.excess_bytes)
+            self._start_trim(max_bytes, now)
 
     def drop_dead_files(self, done: Finish, now: float) -> bool:
         """Have the oldest files of the log deleted, up to the first live entry."""
-        written = range(self._log.oldest, self._log.end - self.blocks_under_way)
-        before = next(
-            (serial for serial in written if self._log.live[serial - self._log.first]), written.stop
-        )
-        trim(self._store, self._queue, sys.maxsize, now, done, before)
+        log = self._log
+        written_serials = range(log.oldest, log.end - self.blocks_under_way)
+        live_serials = (serial for serial in written_serials if log.live[serial - log.first])
+        first_live_serial = next(live_serials, written_serials.stop)
+        trim(self._store, self._queue, sys.maxsize, now, then=done, before=first_live_serial)
         return True
 
-    def _trim(self, max_bytes: int, now: float) -> None:
+    def _start_trim(self, max_bytes: int, now: float) -> None:
+        """Ask the disk process to shrink the log to ``max_bytes``, and pause if that fails."""
+
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
             if not isinstance(answer, ColdWritten):
@@ -132,55 +153,77 @@ class BlockWriter(Job):
         self._is_trimming = True
         trim(self._store, self._queue, min(max_bytes, self._budget.log_bytes), now, finish)
 
-    def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
+    def _queued_blocks(self) -> Iterator[_BlockToWrite]:
+        """Yield the blocks that bypass the warm tier and go straight to the disk."""
         leaving = self._packed.leaving
         leaving.seal()
         for number, block in leaving.by_number.items():
-            yield number, block.data, leaving
+            yield _BlockToWrite(number, block.data, leaving)
 
-    def _of_warm(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
+    def _oldest_warm_blocks(self, excess_bytes: int) -> Iterator[_BlockToWrite]:
+        """Yield the warm tier's oldest compressed blocks, until they add up to ``excess_bytes``."""
         warm = self._packed.warm.blocks
+        # The block that is still being filled has no data yet. It is the oldest one if only large
+        # values, which get blocks of their own, have arrived since it was opened.
         if excess_bytes > 0 and warm.by_number and not warm.by_number[warm.first].data:
-            warm.seal()  # large values have come since it was opened
+            warm.seal()
+
         for number, block in warm.by_number.items():
             if excess_bytes <= 0:
                 break
-            if block.data:  # else it is open
+            if block.data:
                 excess_bytes -= len(block.data)
-                yield number, block.data, warm
+                yield _BlockToWrite(number, block.data, warm)
 
-    def _finish(
-        self, chosen: _Chosen, first: int, capacity: int, answer: ColdResult, now: float
+    def _finish_write(
+        self,
+        batch: list[_BlockToWrite],
+        first_serial: int,
+        capacity: int,
+        answer: ColdResult,
+        now: float,
     ) -> None:
-        store = self._store
+        """Handle the disk's answer to a write. If the write failed, the blocks stay in memory."""
         self.blocks_under_way = 0
         self._budget.note_write(0)
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
-        if first < self._log.oldest:
+        if first_serial < self._log.oldest:
             return  # the store has been emptied since
-        # A write that is too late takes its room all the same:
+
+        # A write that has timed out may still take up space. If that were not counted:
         # 1. The host is busy. A write misses its deadline, is carried out, and is sent again.
-        # 2. The store has these blocks twice, so it is full sooner than the hand expects.
-        # 3. It evicts blocks that the hand has not reached, with all that is alive in them.
-        is_late = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
-        if is_late or isinstance(answer, ColdWritten):
-            for serial, (_, data, _) in enumerate(chosen, first):
-                self._log.occupy(serial, len(data))
-        if not isinstance(answer, ColdWritten):
-            return
-        for serial, (number, data, blocks) in enumerate(chosen, first):
+        # 2. The store has these blocks twice, so it is full sooner than the clock hand expects.
+        # 3. It evicts blocks that the clock hand has not reached, with all their live entries.
+        has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
+        if has_timed_out or isinstance(answer, ColdWritten):
+            for serial, block in enumerate(batch, first_serial):
+                self._log.occupy(serial, len(block.data))
+
+        if isinstance(answer, ColdWritten):
+            self._move_to_log(batch, first_serial)
+            self._record_evictions(answer, capacity, now)
+
+    def _move_to_log(self, batch: list[_BlockToWrite], first_serial: int) -> None:
+        """Remove written blocks from memory, and enter them in the table of the disk log."""
+        for serial, (number, data, source) in enumerate(batch, first_serial):
             self.bytes_written += len(data)
-            if number in blocks.by_number:
-                self._log.add(number, serial, block := blocks.remove(number))
+            if number in source.by_number:  # otherwise it was discarded during the write
+                block = source.remove(number)
+                self._log.add(number, serial, block)
                 self.written += block.live.bit_count()
-        gone = self._log.evict(answer.oldest)
+
+    def _record_evictions(self, answer: ColdWritten, capacity: int, now: float) -> None:
+        """Account for the old blocks that the disk no longer has after a write."""
+        removed_count = self._log.evict(answer.oldest)
         self._budget.note_log(answer.size_bytes)
-        # If there was room, this must be another disk.
-        if answer.size_bytes < min(capacity, self._budget.log_room) // 2:
-            store.lose(None, "tier_lost", gone)
+
+        # A disk with this much room had no reason to evict, so it must have been replaced.
+        is_half_empty = answer.size_bytes < min(capacity, self._budget.log_room) // 2
+        if is_half_empty:
+            self._store.lose(None, "tier_lost", removed_count)
         else:
-            store.note_evicted(gone, now)
+            self._store.note_evicted(removed_count, now)
 
 
 def trim(
@@ -198,14 +241,15 @@ def trim(
     """
     log = store.log
     budget = store.budget
-    end = log.end
+    end_serial = log.end
 
     def finish(answer: ColdResult, now: float) -> None:
-        if isinstance(answer, ColdWritten) and budget.log_bytes:  # else it was emptied since
-            gone = log.evict(answer.oldest or end)
+        if isinstance(answer, ColdWritten) and budget.log_bytes:
+            evicted_count = log.evict(answer.oldest or end_serial)
             budget.note_log(answer.size_bytes)
-            store.note_evicted(gone, now)
+            store.note_evicted(evicted_count, now)
         elif isinstance(answer, ColdWritten):
+            # The log has been cleared, so any blocks that the disk still has are leftovers.
             log.note_leftovers(are_left=bool(answer.oldest))
         if then is not None:
             then(answer, now)

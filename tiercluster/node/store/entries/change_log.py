@@ -1,4 +1,4 @@
-"""Which keys have changed in a slot since a holder has left it, as in Ceph's placement group log.
+"""Records which keys change while a node is away, so that it can catch up (as Ceph's PG log does).
 
 A slot's history is divided into *intervals*. One begins with each map in which the slot loses a
 holder or changes its owner, and is named by that map's version. A holder that leaves has all
@@ -47,10 +47,12 @@ class SlotLog:
 
     @property
     def is_recording(self) -> bool:
+        """Whether the log covers the current interval, so that new changes must be added to it."""
         return self.since < self.began
 
     @property
     def current(self) -> ChangedKeys:
+        """The changes of the current interval."""
         if self.began not in self.intervals:
             self.intervals[self.began] = ChangedKeys()
         return self.intervals[self.began]
@@ -62,8 +64,8 @@ class SlotLog:
 
         Args:
             version: The map version with which the interval begins.
-            left: The holders that have left, each with the last commit that it has reported.
-            unsettled: The changes that those holders may lack.
+            left: The holders that have left, each with the last ledger commit that it has reported.
+            unsettled: The changes that those holders may not have received.
         """
         self.began = version
         self.departures += tuple(Departure(node, version, commit) for node, commit in left.items())
@@ -72,7 +74,7 @@ class SlotLog:
         self.trim()
 
     def note_lack(self) -> None:
-        """Record that the slot's owner lacks entries, which an absent node may have."""
+        """Record that the slot's owner is missing entries, which an absent node may have."""
         self.lacks = True
 
     def trim(self) -> None:
@@ -84,37 +86,52 @@ class SlotLog:
         for changes in self.intervals.values():
             if changes.prefixes and self.prefix_count > MAX_PREFIXES:
                 changes.merge_prefixes()
+
         while self._is_too_long():
-            versions = *self.intervals, *(departure.left_in for departure in self.departures)
-            self.forget_until(min(versions))
+            departure_versions = [departure.left_in for departure in self.departures]
+            oldest_version = min([*self.intervals, *departure_versions])
+            self.forget_until(oldest_version)
 
     @property
     def prefix_count(self) -> int:
         return sum([len(changes.prefixes) for changes in self.intervals.values()])
 
     def _is_too_long(self) -> bool:
-        keys = sum([len(changes.keys) for changes in self.intervals.values()])
-        events = len(self.intervals) + len(self.departures)
-        return keys > MAX_CHANGES or events > MAX_EVENTS or self.prefix_count > MAX_PREFIXES
+        """Return whether the log exceeds its limit on keys, on events or on deleted prefixes."""
+        key_count = sum([len(changes.keys) for changes in self.intervals.values()])
+        event_count = len(self.intervals) + len(self.departures)
+        return (
+            key_count > MAX_CHANGES or event_count > MAX_EVENTS or self.prefix_count > MAX_PREFIXES
+        )
 
     def forget_until(self, version: int) -> None:
-        """Forget the changes in the logging periods that began at or before this map version.
+        """Forget the changes in the intervals that began at or before this map version.
 
         Nodes that left the slot by then are forgotten too, and the log is marked as incomplete.
         """
         self.since = max(self.since, version)
         self.is_partial = True
-        self.intervals = {at: changes for at, changes in self.intervals.items() if at > version}
-        self.departures = tuple(left for left in self.departures if left.left_in > version)
+        self.intervals = {
+            began: changes for began, changes in self.intervals.items() if began > version
+        }
+        self.departures = tuple(
+            departure for departure in self.departures if departure.left_in > version
+        )
 
     def missed_by(self, node: str, baseline: Baseline) -> ChangedKeys | None:
-        """Return the changes that a returning node has missed; None if the log may not have all."""
+        """Return the changes that a returning node has missed, or None if that is not known.
+
+        ``baseline`` gives the map version and the ledger commit up to which that node is current.
+        """
         if baseline.version < self.since:
-            return None
-        later = (left for left in self.departures if left.left_in > baseline.version)
-        departure = next((left for left in later if left.node == node), None)
-        if departure and baseline.commit < departure.commit:
-            return None
+            return None  # the log does not reach back far enough
+
+        for departure in self.departures:
+            if departure.node == node and departure.left_in > baseline.version:
+                if baseline.commit < departure.commit:
+                    return None  # the node has lost a commit that it had reported before it left
+                break
+
         missed = ChangedKeys()
         for began, changes in self.intervals.items():
             if began > baseline.version:
@@ -140,8 +157,10 @@ class SlotLog:
         self.departures = history.departures
         self.lacks = history.lacks
         self.is_partial = history.is_partial
+
         for began, keys, prefixes in history.intervals:
-            self.intervals.setdefault(began, ChangedKeys()).update(ChangedKeys.of((keys, prefixes)))
+            changes = self.intervals.setdefault(began, ChangedKeys())
+            changes.update(ChangedKeys.of((keys, prefixes)))
         self.trim()
 
 
@@ -163,18 +182,31 @@ class ChangeLog:
         """Record that these keys were written, deleted or given a new expiry."""
         for key, slot in zip(keys, slots, strict=True):
             log = self.slots.get(slot)
-            if log and log.is_recording and log.current.add_key(self._hashes.fingerprint_of(key)):
-                log.trim()
+            if log and log.is_recording:
+                is_new_key = log.current.add_key(self._hashes.fingerprint_of(key))
+                if is_new_key:
+                    log.trim()
 
     def has_room(self, selector: bytes, slots: Iterable[int]) -> bool:
-        """Return whether a delete can be logged without costing an absent member other keys."""
-        logs = map(self.slots.__getitem__, self.slots.keys() & slots) if self.is_awaited else ()
-        full = (log for log in logs if log.lacks and log.prefix_count >= MAX_PREFIXES)
-        return all(selector in log.current.prefixes for log in full)
+        """Return whether a prefix delete can be logged without costing an absent member other keys.
+
+        A log with too many prefixes merges them into broader ones. That matters where the owner is
+        missing entries, because the absent member may have their only copies.
+        """
+        if not self.is_awaited:
+            return True
+
+        for slot in self.slots.keys() & slots:
+            log = self.slots[slot]
+            is_full = log.lacks and log.prefix_count >= MAX_PREFIXES
+            if is_full and selector not in log.current.prefixes:
+                return False
+        return True
 
     def note_prefix(self, selector: bytes, slots: Iterable[int], version: int) -> None:
         """Record that the selected keys were deleted, up to a version."""
-        for log in map(self.slots.__getitem__, self.slots.keys() & slots):
+        for slot in self.slots.keys() & slots:
+            log = self.slots[slot]
             if log.is_recording:
                 log.current.add_prefix(selector, version)
                 log.trim()
@@ -184,13 +216,15 @@ class ChangeLog:
         log = self.slots.get(slot)
         if log is None or log.is_partial:
             return True
-        hashed = self._hashes.fingerprint_of(key)
-        return any(changes.has(key, hashed) for changes in log.intervals.values())
+        fingerprint = self._hashes.fingerprint_of(key)
+        return any(changes.has(key, fingerprint) for changes in log.intervals.values())
 
     def may_return(self, key: bytes, slot: int) -> bool:
         """Return whether a member that is away could bring back a value of this absent key."""
         log = self.slots.get(slot)
         if log is None or not (log.lacks and log.is_recording):
             return False
+
         changes = log.intervals.get(log.began)
-        return not (changes and changes.has(key, self._hashes.fingerprint_of(key)))
+        has_changed = changes and changes.has(key, self._hashes.fingerprint_of(key))
+        return not has_changed

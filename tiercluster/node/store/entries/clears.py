@@ -1,4 +1,4 @@
-"""The range tombstones that prefix deletes leave, as in RocksDB.
+"""Keeps the tombstones that hide the entries of a prefix delete (RocksDB's range tombstones).
 
 A tombstone hides the entries of its selector up to a version, in every tier and for every kind of
 read, from the moment it is added. It goes when `Purge` has removed them all.
@@ -54,6 +54,7 @@ class Tombstone:
         return len(selection_of(self.selector).glob) or 1
 
     def note_removed(self, key: bytes) -> None:
+        """Count a removed key, if it is one that the delete reports to its caller."""
         if selection_of(self.selector).counts(key):
             self.count += 1
 
@@ -81,8 +82,9 @@ class Clears:
 
     def __init__(self) -> None:
         self.by_prefix: dict[bytes, list[Tombstone]] = {}
-        self._lengths: set[int] = set()
-        self.count = self.weight = 0
+        self._prefix_lengths: set[int] = set()
+        self.count = 0
+        self.weight = 0
 
     def __iter__(self) -> Iterator[Tombstone]:
         return (tombstone for tombstones in self.by_prefix.values() for tombstone in tombstones)
@@ -93,46 +95,53 @@ class Clears:
         The tombstones of other namespaces that only wait for a tier count towards twice the limit.
         """
         namespace = namespace_of(prefix_of(selector))
-        rivals = (m for m in self if not m.is_counted or namespace_of(m.prefix) == namespace)
-        return _fits(rivals, application, MAX_TOMBSTONES) and _fits(
-            self, application, 2 * MAX_TOMBSTONES
+        competing = (
+            tombstone
+            for tombstone in self
+            if not tombstone.is_counted or namespace_of(tombstone.prefix) == namespace
         )
+        if not _has_room_among(competing, application, MAX_TOMBSTONES):
+            return False
+        return _has_room_among(self, application, 2 * MAX_TOMBSTONES)
 
     def add(self, tombstone: Tombstone) -> None:
+        """Add a tombstone, which hides its entries from now on."""
         self.by_prefix.setdefault(tombstone.prefix, []).append(tombstone)
-        self._lengths.add(len(tombstone.prefix))
+        self._prefix_lengths.add(len(tombstone.prefix))
         self.count += 1
         self.weight += tombstone.weight
 
     def remove(self, done: Collection[Tombstone]) -> None:
-        kept = [tombstone for tombstone in self if tombstone not in done]
+        """Remove these tombstones, by rebuilding the collection from the others."""
+        remaining = [tombstone for tombstone in self if tombstone not in done]
         self.by_prefix = {}
-        self._lengths = set()
-        self.count = self.weight = 0
-        for tombstone in kept:
+        self._prefix_lengths = set()
+        self.count = 0
+        self.weight = 0
+        for tombstone in remaining:
             self.add(tombstone)
 
     def repeated_by(self, tombstone: Tombstone) -> Iterator[Tombstone]:
-        """Yield the finished marks that hide nothing beyond what this later one hides."""
+        """Yield the earlier, already scanned tombstones that hide nothing beyond this one."""
         for other in self.by_prefix[tombstone.prefix]:
-            is_same = other.selector == tombstone.selector and other.slots == tombstone.slots
-            if is_same and other.is_counted and other.version < tombstone.version:
+            has_same_scope = other.selector == tombstone.selector and other.slots == tombstone.slots
+            if has_same_scope and other.is_counted and other.version < tombstone.version:
                 yield other
 
     def hiding(self, key: bytes, slot: int, version: int) -> Tombstone | None:
         """Return the tombstone of a prefix delete that covers this version of the key, or None."""
-        for length in self._lengths:
+        for length in self._prefix_lengths:
             for tombstone in self.by_prefix.get(key[:length], ()):
-                if (
-                    version <= tombstone.version
-                    and tombstone.slots[slot]
-                    and selects(tombstone.selector, key)
-                ):
+                is_covered = version <= tombstone.version and tombstone.slots[slot]
+                if is_covered and selects(tombstone.selector, key):
                     return tombstone
         return None
 
     def may_hide(self, keys: Iterable[bytes]) -> bool:
-        return any(key[:n] in self.by_prefix for n in self._lengths for key in keys)
+        """Return whether any of the keys begins with the prefix of a tombstone."""
+        return any(
+            key[:length] in self.by_prefix for length in self._prefix_lengths for key in keys
+        )
 
     def scan_again(self) -> None:
         """Make all scans due at once, because a tier that they could not read is back."""
@@ -146,8 +155,9 @@ class Clears:
                 tombstone.slots[slot] = 0
 
 
-def _fits(tombstones: Iterable[Tombstone], application: int, limit: int) -> bool:
-    held = Counter[int]()
+def _has_room_among(tombstones: Iterable[Tombstone], application: int, limit: int) -> bool:
+    """Return whether an application may add a tombstone to these, within its share of the limit."""
+    weights = Counter[int]()
     for tombstone in tombstones:
-        held[tombstone.application] += tombstone.weight
-    return may_take(held, application, limit)
+        weights[tombstone.application] += tombstone.weight
+    return may_take(weights, application, limit)

@@ -1,4 +1,4 @@
-"""The shard's queue of requests to the cold process, with their limits.
+"""Queues reads and writes for the process that does the disk I/O, and notices when the disk hangs.
 
     block requested --the window has room--> in flight --answered--> finished
           '--the disk is silent for too long, or the tier is out--> given up
@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from math import inf
 
@@ -63,16 +64,23 @@ Finish = Callable[[ColdResult, float], None]
 Excerpts = Sequence[Buffer | None]  # what was read of each block; None: it is gone
 Deliver = Callable[[Excerpts | Failure, float], None]
 
-_READS, _WRITES, _SERVICE = range(3)
+
+class _CommandKind(Enum):
+    """What a command does. Only reads and writes count for the tier's circuit breaker."""
+
+    READ = auto()
+    WRITE = auto()
+    SERVICE = auto()  # anything sent by `ColdQueue.submit`, such as a probe or a wipe
 
 
 @dataclass(slots=True)
-class _Sent:
+class _SentCommand:
     """A command that was sent to the disk process, and is not answered yet.
 
     Attributes:
         finish: None once the command is given up. It still occupies the disk process then.
-        patience_s: How long a silence of the disk it outlasts; infinite: until the verdict.
+        patience_s: How long the disk may be silent before the command is given up. If infinite, the
+            command waits until the disk is declared hung.
         breaker_epoch: The epoch of the tier's circuit breaker when the command was sent.
         shrinks: How often the tier had been shrunk for lack of space by then.
         reads: The reads that the command was sent for, if any.
@@ -81,15 +89,17 @@ class _Sent:
     finish: Finish | None
     sent_at: float
     patience_s: float
-    kind: int
+    kind: _CommandKind
     breaker_epoch: int = 0
     shrinks: int = 0
     size_bytes: int = 0
-    reads: Sequence[_Wanted] = ()
+    reads: Sequence[_QueuedRead] = ()
 
 
 @dataclass(slots=True)
-class _Wanted:
+class _QueuedRead:
+    """A caller's request for some entries; the arguments of `ColdQueue.read` explain the fields."""
+
     numbers: Sequence[int]
     ordinals: Sequence[int]
     deliver: Deliver | None  # None once it has been called
@@ -107,6 +117,7 @@ class _Wanted:
         return self.patience_s <= min(silent_s, SILENT_S + (now - self.asked_at))
 
     def finish(self, read: Excerpts | Failure, now: float) -> None:
+        """Pass the result to the caller, unless the caller already has one."""
         deliver, self.deliver = self.deliver, None
         if deliver is not None:
             deliver(read, now)
@@ -128,9 +139,9 @@ class ColdQueue(Job):
     outbox: Outbox
 
     def __post_init__(self) -> None:
-        self._wanted: deque[_Wanted] = deque()
+        self._queued_reads: deque[_QueuedRead] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
-        self._in_flight: dict[int, _Sent] = {}  # the oldest first
+        self._in_flight: dict[int, _SentCommand] = {}  # the oldest first
         self._request_id = 0  # 0 is that of `Startup`
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.are_reads_paused = False
@@ -168,10 +179,15 @@ class ColdQueue(Job):
         if self.waiting + len(numbers) > MAX_WAITING:
             self.sheds += len(numbers)
             return False
+
         self.waiting += len(numbers)
         patience_s = max(until - now, SILENT_S)
-        wanted = _Wanted(numbers, ordinals, deliver, now, patience_s, size_bytes, heads)
-        (self._wanted.appendleft if is_urgent else self._wanted.append)(wanted)
+        # Hot path: this runs for every read from the disk, and positional arguments are faster.
+        queued_read = _QueuedRead(numbers, ordinals, deliver, now, patience_s, size_bytes, heads)
+        if is_urgent:
+            self._queued_reads.appendleft(queued_read)
+        else:
+            self._queued_reads.append(queued_read)
         return True
 
     def write(
@@ -179,7 +195,7 @@ class ColdQueue(Job):
     ) -> None:
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
         size_bytes = sum([len(data) for _, data in blocks])
-        request_id = self._begin(finish, now, inf, _WRITES, size_bytes)
+        request_id = self._register_command(finish, now, inf, _CommandKind.WRITE, size_bytes)
         self.outbox.cold(ColdWrite(request_id, blocks, capacity_bytes))
 
     def submit(
@@ -201,7 +217,7 @@ class ColdQueue(Job):
         Returns:
             The command's request id.
         """
-        request_id = self._begin(finish, now, patience_s, _SERVICE)
+        request_id = self._register_command(finish, now, patience_s, _CommandKind.SERVICE)
         self.outbox.cold(command(request_id))
         return request_id
 
@@ -210,34 +226,44 @@ class ColdQueue(Job):
     ) -> int:
         """Like `submit`, for a transfer or a speed test, which may take long and need no ticks."""
 
-        def ended(outcome: ColdResult, now: float) -> None:
+        def on_finished(outcome: ColdResult, now: float) -> None:
             self._transfers -= 1
             finish(outcome, now)
 
         self._transfers += 1
-        return self.submit(
-            lambda request_id: replace(order, request_id=request_id), ended, now, patience_s
-        )
+
+        def build_command(request_id: int) -> ColdCommand:
+            return replace(order, request_id=request_id)
+
+        return self.submit(build_command, on_finished, now, patience_s)
 
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
         self.submit(ColdClose, lambda outcome, at: None, now)
 
-    def _begin(
-        self, finish: Finish, now: float, patience_s: float, kind: int, size_bytes: int = 0
+    def _register_command(
+        self, finish: Finish, now: float, patience_s: float, kind: _CommandKind, size_bytes: int = 0
     ) -> int:
+        """Record a command that is about to be sent as in flight, and return its request id."""
         if not self._in_flight:
             self.disk.note_first_command(now)
+
         self._request_id += 1
-        epoch = self.tier_health.tiers[COLD].breaker.epoch
-        shrinks = self.recovery.begun(COLD)
-        sent = _Sent(finish, now, patience_s, kind, epoch, shrinks, size_bytes)
-        self._in_flight[self._request_id] = sent
+        self._in_flight[self._request_id] = _SentCommand(
+            finish=finish,
+            sent_at=now,
+            patience_s=patience_s,
+            kind=kind,
+            breaker_epoch=self.tier_health.tiers[COLD].breaker.epoch,
+            shrinks=self.recovery.begun(COLD),
+            size_bytes=size_bytes,
+        )
         return self._request_id
 
     @property
-    def _reading(self) -> int:
-        return len([sent for sent in self._in_flight.values() if sent.kind == _READS])
+    def _reads_in_flight(self) -> int:
+        read_kind = _CommandKind.READ
+        return len([sent for sent in self._in_flight.values() if sent.kind is read_kind])
 
     @property
     def _bytes_in_flight(self) -> int:
@@ -245,11 +271,11 @@ class ColdQueue(Job):
 
     @property
     def is_empty(self) -> bool:
-        return not (self._in_flight or self._wanted)
+        return not (self._in_flight or self._queued_reads)
 
     @property
     def is_busy(self) -> bool:
-        return len(self._in_flight) + len(self._wanted) != self._transfers
+        return len(self._in_flight) + len(self._queued_reads) != self._transfers
 
     def counters(self) -> Counters:
         return (("cold_operations_shed", self.sheds),)
@@ -260,25 +286,38 @@ class ColdQueue(Job):
 
     def flush(self, now: float) -> None:
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
-        queued = self._wanted
-        while queued and not self.are_reads_paused and (reading := self._reading) < WINDOW:
-            if reading and self._bytes_in_flight >= WINDOW_BYTES:
+        while self._queued_reads and not self.are_reads_paused:
+            reads_in_flight = self._reads_in_flight
+            if reads_in_flight >= WINDOW:
                 return
-            batch = [first := queued.popleft()]
-            numbers = [*first.numbers]
-            ordinals = [*first.ordinals]
-            size = first.size_bytes
-            while queued and queued[0].heads == first.heads and size < BATCH_BYTES:
-                if len(numbers) + len(queued[0].numbers) > BATCH:
-                    break
-                batch.append(wanted := queued.popleft())
-                numbers += wanted.numbers
-                ordinals += wanted.ordinals
-                size += wanted.size_bytes
-            self.waiting -= len(numbers)
-            request_id = self._begin(partial(_deliver, batch), now, inf, _READS, size)
-            self._in_flight[request_id].reads = batch
-            self.outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first.heads))
+            if reads_in_flight and self._bytes_in_flight >= WINDOW_BYTES:
+                return
+            self._send_next_batch(now)
+
+    def _send_next_batch(self, now: float) -> None:
+        """Send the first queued read, together with as many of the next as fit in one message."""
+        queue = self._queued_reads
+        first_read = queue.popleft()
+        batch = [first_read]
+        numbers = [*first_read.numbers]
+        ordinals = [*first_read.ordinals]
+        size_bytes = first_read.size_bytes
+
+        while queue and size_bytes < BATCH_BYTES:
+            next_read = queue[0]
+            if next_read.heads != first_read.heads or len(numbers) + len(next_read.numbers) > BATCH:
+                break
+            batch.append(queue.popleft())
+            numbers += next_read.numbers
+            ordinals += next_read.ordinals
+            size_bytes += next_read.size_bytes
+
+        self.waiting -= len(numbers)
+        request_id = self._register_command(
+            partial(_deliver_batch, batch), now, inf, _CommandKind.READ, size_bytes
+        )
+        self._in_flight[request_id].reads = batch
+        self.outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.heads))
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -286,8 +325,13 @@ class ColdQueue(Job):
         """Return for how long commands have waited for a disk that does not work on them."""
         if not self._in_flight:
             return 0.0
-        blocks = (sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE)
-        return max(now - self.disk.heard_at, self.disk.stuck_s(now - next(blocks, now), now))
+        send_times = (
+            sent.sent_at
+            for sent in self._in_flight.values()
+            if sent.kind is not _CommandKind.SERVICE
+        )
+        oldest_age_s = now - next(send_times, now)
+        return max(now - self.disk.heard_at, self.disk.stuck_s(oldest_age_s, now))
 
     def is_silent(self, now: float) -> bool:
         """Return whether callers should go around the disk instead of waiting for it."""
@@ -295,70 +339,86 @@ class ColdQueue(Job):
 
     def is_stuck(self, now: float) -> bool:
         """Like `is_silent`, but also true if only a commit of the ledger is stuck."""
-        judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
-        return self.is_silent(now) or self.disk.stuck_s(now - next(judged, now), now) > 0
+        return self.is_silent(now) or self.disk.stuck_s(self._oldest_untimed_age_s(now), now) > 0
 
-    def _is_awaited(self, now: float) -> bool:
-        """Return whether reads go on waiting. They outlast a pause of a disk with last copies."""
+    def _oldest_untimed_age_s(self, now: float) -> float:
+        """Return the age of the oldest command that has no timeout of its own, or 0 if none."""
+        for sent in self._in_flight.values():
+            if sent.patience_s == inf:
+                return now - sent.sent_at
+        return 0.0
+
+    def _should_reads_wait(self, now: float) -> bool:
+        """Return whether reads should keep waiting. A disk with last copies gets more time."""
         silent_s = self.silent_s(now)
         return silent_s < SILENT_S or (silent_s < HUNG_S and self.disk.has_last_copies)
 
     def is_behind(self, now: float) -> bool:
         """Return whether commands wait for the disk, and their callers should, too."""
         commands = (sent for sent in self._in_flight.values() if sent.patience_s != TRANSFER_S)
-        is_waiting = bool(self._wanted) or any(now >= sent.sent_at + BEHIND_S for sent in commands)
-        return is_waiting and self._is_awaited(now)
+        is_waiting = bool(self._queued_reads) or any(
+            now >= sent.sent_at + BEHIND_S for sent in commands
+        )
+        return is_waiting and self._should_reads_wait(now)
 
     def is_late(self, now: float) -> bool:
         """Return whether a new read would wait behind work that is overdue."""
-        ahead = [sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE]
-        if self._wanted:
-            ahead.append(self._wanted[0].asked_at)
-        return now >= min(ahead, default=now) + self.deadline_s or self.is_silent(now)
+        start_times = [
+            sent.sent_at
+            for sent in self._in_flight.values()
+            if sent.kind is not _CommandKind.SERVICE
+        ]
+        if self._queued_reads:
+            start_times.append(self._queued_reads[0].asked_at)
+        return now >= min(start_times, default=now) + self.deadline_s or self.is_silent(now)
 
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
-        """Handle an answer of the process; one for a command that was given up changes nothing."""
+        """Handle a message from the disk process. An answer to an abandoned command is ignored."""
         match answer:
             case ColdDied(reason):
-                dead = Failure(FailureKind.DEAD, reason)
-                self.tier_health.trip(COLD, dead, now)
+                failure = Failure(FailureKind.DEAD, reason)
+                self.tier_health.trip(COLD, failure, now)
                 for request_id in list(self._in_flight):
-                    self._end(request_id, dead, now)
+                    self._fail_command(request_id, failure, now)
             case ColdFailed(request_id, failure) if request_id == UNASKED:
                 self.tier_health.trip(COLD, failure, now)
             case ColdFailed(request_id, failure):
-                self._end(request_id, failure, now)
+                self._fail_command(request_id, failure, now)
             case ColdActivity():
                 self.disk.note_report(answer, now)
             case ColdStarted() | ColdOpening() | ColdSpace() | ColdDelayed():
-                pass
+                pass  # these do not answer a command
             case _:
                 sent = self._in_flight.pop(answer.request_id, None)
                 if sent is not None and sent.finish is not None:
-                    self._succeeded(sent, answer, now)
+                    self._record_result(sent, answer, now)
                     sent.finish(answer, now)
 
-    def _succeeded(self, sent: _Sent, answer: ColdAnswer, now: float) -> None:
-        """Record a read's or write's result; commands sent by `submit` are not counted."""
-        if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
+    def _record_result(self, sent: _SentCommand, answer: ColdAnswer, now: float) -> None:
+        """Report an answered read or write to the tier's health. Other commands are not counted."""
+        if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind is _CommandKind.SERVICE:
             return
-        is_write = sent.kind == _WRITES
+
+        is_write = sent.kind is _CommandKind.WRITE
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self.recovery.failed(COLD, answer.damaged, now, operation)
             return
+
         self.tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
         self.recovery.succeeded(COLD, is_write, now)
 
-    def _end(self, request_id: int, failure: Failure, now: float) -> None:
-        """Finish an operation that failed or was abandoned."""
+    def _fail_command(self, request_id: int, failure: Failure, now: float) -> None:
+        """Fail a command in flight: report the failure to recovery, and then to its sender."""
         sent = self._in_flight.pop(request_id, None)
         if sent is None or sent.finish is None:
             return
-        if sent.kind != _SERVICE:
-            operation = FailedOperation(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
+
+        if sent.kind is not _CommandKind.SERVICE:
+            is_write = sent.kind is _CommandKind.WRITE
+            operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self.recovery.failed(COLD, failure, now, operation)
         sent.finish(failure, now)
 
@@ -367,7 +427,7 @@ class ColdQueue(Job):
         self.sheds += 1
         request_id = getattr(command, "request_id", None)
         if request_id is not None:
-            self._end(request_id, SHED, now)
+            self._fail_command(request_id, SHED, now)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -381,66 +441,100 @@ class ColdQueue(Job):
         """Take a hung disk out of service, and give up the work that has waited long enough."""
         tier = self.tier_health.tiers[COLD]
         if tier.is_readable:
-            self._judge(now)
-        is_out = not tier.is_readable
-        if is_out:
+            self._check_for_hung_disk(now)
+        is_out_of_service = not tier.is_readable
+        if is_out_of_service:
             self.disk.forget()
+
         if self.tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
-            for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
-                self._end(request_id, _OUT, now)
-        self._give_up_commands(now, is_out)
-        if is_out or not self._is_awaited(now):
-            self._give_up_reads(self.silent_s(now), now, is_out)
+            reads_and_writes = [
+                request_id
+                for request_id, sent in self._in_flight.items()
+                if sent.kind is not _CommandKind.SERVICE
+            ]
+            for request_id in reads_and_writes:
+                self._fail_command(request_id, _OUT, now)
+
+        self._give_up_commands(now, is_out_of_service)
+        if is_out_of_service or not self._should_reads_wait(now):
+            self._give_up_reads(self.silent_s(now), now, is_out_of_service)
         self.flush(now)
 
-    def _judge(self, now: float) -> None:
-        judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
-        unheard_s = now - self.disk.heard_at if self._in_flight else 0.0
-        if hung := self.disk.verdict(unheard_s, now - next(judged, now)):
-            self.tier_health.trip(COLD, hung, now)
-            for request_id in list(self._in_flight):
-                self._end(request_id, hung, now)
+    def _check_for_hung_disk(self, now: float) -> None:
+        """If the disk counts as hung, take the tier out of service and fail all commands."""
+        silent_s = now - self.disk.heard_at if self._in_flight else 0.0
+        failure = self.disk.verdict(silent_s, self._oldest_untimed_age_s(now))
+        if not failure:
+            return
 
-    def _give_up_commands(self, now: float, is_out: bool) -> None:
-        """Fail the commands whose patience has ended.
+        self.tier_health.trip(COLD, failure, now)
+        for request_id in list(self._in_flight):
+            self._fail_command(request_id, failure, now)
 
-        While the tier is in service they stay in flight, since their age decides the verdict.
+    def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
+        """Fail the commands that have waited longer than their timeout (``patience_s``).
+
+        While the tier is in service, such commands stay listed as in flight, because their age
+        decides whether the disk counts as hung.
         """
         for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at
-            patience_s = SYNC_S if is_out and sent.patience_s == inf else sent.patience_s
+            patience_s = sent.patience_s
+            if is_out_of_service and patience_s == inf:
+                patience_s = SYNC_S
             if age_s < patience_s:
                 continue
+
             is_lost = age_s >= self.disk.longest_s
-            if not (is_lost or now >= self.disk.heard_at + patience_s):
+            has_disk_been_silent = now >= self.disk.heard_at + patience_s
+            if not (is_lost or has_disk_been_silent):
                 continue
+
             finish, sent.finish = sent.finish, None
-            if is_out or is_lost:
+            if is_out_of_service or is_lost:
                 self._in_flight.pop(request_id, None)
             if finish is not None:
                 finish(GIVEN_UP, now)
 
-    def _give_up_reads(self, silent_s: float, now: float, is_out: bool) -> None:
-        sent = [wanted for command in self._in_flight.values() for wanted in command.reads]
-        queued = self._wanted
-        self._wanted = deque()
-        shed: list[_Wanted] = []
-        for wanted in queued:
-            is_shed = is_out or wanted.is_out_of_patience(silent_s, now)
-            (shed if is_shed else self._wanted).append(wanted)
-        for wanted in shed:
-            self.waiting -= len(wanted.numbers)
-            self.sheds += len(wanted.numbers)
-            wanted.finish(_OUT if is_out else GIVEN_UP, now)
-        for wanted in sent:
-            if wanted.is_out_of_patience(silent_s, now):
-                wanted.finish(GIVEN_UP, now)
+    def _give_up_reads(self, silent_s: float, now: float, is_out_of_service: bool) -> None:
+        """Fail the reads whose callers will not wait for a disk that has been silent this long.
+
+        If the tier is out of service, all reads that are still queued fail.
+        """
+        sent_reads = [read for command in self._in_flight.values() for read in command.reads]
+
+        # Rebuild the queue before any callback runs, because a callback may add new reads.
+        queued_reads = self._queued_reads
+        self._queued_reads = deque()
+        abandoned_reads: list[_QueuedRead] = []
+        for read in queued_reads:
+            if is_out_of_service or read.is_out_of_patience(silent_s, now):
+                abandoned_reads.append(read)
+            else:
+                self._queued_reads.append(read)
+
+        failure = _OUT if is_out_of_service else GIVEN_UP
+        for read in abandoned_reads:
+            self.waiting -= len(read.numbers)
+            self.sheds += len(read.numbers)
+            read.finish(failure, now)
+
+        for read in sent_reads:
+            if read.is_out_of_patience(silent_s, now):
+                read.finish(GIVEN_UP, now)
 
 
-def _deliver(batch: list[_Wanted], answer: ColdResult, now: float) -> None:
-    assert isinstance(answer, ColdBlocks | Failure)
-    end = 0
-    for wanted in batch:
-        start, end = end, end + len(wanted.numbers)
-        wanted.finish(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
+def _deliver_batch(batch: list[_QueuedRead], answer: ColdResult, now: float) -> None:
+    """Give each read of a batch its own slice of the disk's answer, or the failure."""
+    if isinstance(answer, Failure):
+        for read in batch:
+            read.finish(answer, now)
+        return
+
+    assert isinstance(answer, ColdBlocks)
+    start = 0
+    for read in batch:
+        end = start + len(read.numbers)
+        read.finish(answer.blocks[start:end], now)
+        start = end

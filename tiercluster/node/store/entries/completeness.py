@@ -1,4 +1,4 @@
-"""Which slots may lack entries on this node, and what is being done about that.
+"""Tracks the slots in which this node may be missing entries that other nodes have.
 
 A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
 docs/internals/protocol.md#the-state-of-a-slot.
@@ -7,12 +7,13 @@ docs/internals/protocol.md#the-state-of-a-slot.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from math import inf
 
 from tiercluster.node.common.tier_index import EXPECTED, GONE, TierIndex
 
 
 class Completeness:
-    r"""Tracks the slots in which this node may lack entries that another node has.
+    r"""Tracks the slots in which this node may be missing entries that another node has.
 
     Such a slot is incomplete until a backfill has copied the missing entries to this node.
 
@@ -42,9 +43,13 @@ class Completeness:
     def __init__(self) -> None:
         self.known: set[int] = set()
         self.unaccounted: set[int] = set()
+
         # For each tier, the number of each slot's newest loss.
         self._losses: dict[TierIndex, dict[int, int]] = {GONE: {}}
-        self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
+        self._newest_losses: dict[
+            int, int
+        ] = {}  # the number of each slot's last loss, repaired or not
+
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
         self.backfillable: dict[int, int] = {}
@@ -59,17 +64,17 @@ class Completeness:
         """Mark slots as incomplete, so that they are backfilled.
 
         Args:
-            slots: The slots that lack entries.
+            slots: The slots that are missing entries.
             tier_index: GONE if the entries are lost for good, or the tier whose outage hides them.
-                With DIVERGENT the slots lack nothing, but need a backfill to remove entries that
-                their owner never saw.
+                With DIVERGENT the slots are missing nothing, but need a backfill to remove entries
+                that their owner never saw.
         """
-        self.backfillable.update(self._note(slots, tier_index))
+        self.backfillable.update(self._record_loss(slots, tier_index))
 
     def expect(self, slots: Iterable[int]) -> None:
-        """Mark slots for a resync, because another node has recovered entries in them.
+        """Mark slots for a backfill, because another node has recovered entries in them.
 
-        This is not counted as data loss, even if that node lacks some entries itself.
+        This is not counted as data loss, even if that node is missing some entries itself.
         """
         self.lose(slots, EXPECTED)
 
@@ -78,13 +83,14 @@ class Completeness:
 
         Call this when a node has left, because it may have been their source.
         """
-        lost = self._losses[GONE]
-        for slot, number in self._losses.pop(EXPECTED, {}).items():
-            lost[slot] = max(lost.get(slot, 0), number)
+        permanent_losses = self._losses[GONE]
+        for slot, loss_number in self._losses.pop(EXPECTED, {}).items():
+            permanent_losses[slot] = max(permanent_losses.get(slot, 0), loss_number)
 
     def postpone(self, slots: Iterable[int], until: float) -> None:
         """Mark slots as incomplete, but delay their backfill because no tier has room."""
-        self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
+        new_losses = self._record_loss(slots, GONE)
+        self.postponed |= dict.fromkeys(new_losses, until)
 
     def resume(self, slots: Iterable[int]) -> None:
         """Let these slots fetch their missing entries again, as there may be room now.
@@ -96,101 +102,120 @@ class Completeness:
             self.backfillable[slot] = self.loss_number
 
     def note_partly_stored(self, slots: Iterable[int]) -> None:
-        """Record that these slots lack entries for which this node will never have room."""
+        """Record that these slots are missing entries for which this node will never have room."""
         self.loss_number += 1
         self.partly_stored |= dict.fromkeys(slots, self.loss_number)
 
     def may_lack(self, slot: int) -> bool:
-        """Whether another holder may have entries of the slot that this node has not."""
+        """Return whether another holder may have entries of the slot that this node is missing."""
         return slot in self.incomplete or slot in self.partly_stored
 
-    def _note(self, slots: Iterable[int], tier_index: TierIndex) -> dict[int, int]:
+    def _record_loss(self, slots: Iterable[int], tier_index: TierIndex) -> dict[int, int]:
+        """Record a new loss in these slots, and return the loss's number for each of them."""
         self.loss_number += 1
-        lost = dict.fromkeys(slots, self.loss_number)
-        self._losses.setdefault(tier_index, {}).update(lost)
-        self._newest.update(lost)
-        self.incomplete.update(lost)
-        return lost
+        new_losses = dict.fromkeys(slots, self.loss_number)
+        self._losses.setdefault(tier_index, {}).update(new_losses)
+        self._newest_losses.update(new_losses)
+        self.incomplete.update(new_losses)
+        return new_losses
 
     def lost_since(self, loss_number: int) -> list[int]:
         """Return the slots that have lost entries since the loss counter was at ``loss_number``.
 
         Slots that have been repaired since are included.
         """
-        newest = self._newest.items() if loss_number < self.loss_number else ()
-        return [slot for slot, number in newest if number > loss_number]
+        if loss_number >= self.loss_number:
+            return []
+        return [
+            slot for slot, newest_loss in self._newest_losses.items() if newest_loss > loss_number
+        ]
 
     def end_outage(self, tier_index: TierIndex, *, is_kept: bool) -> None:
         """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
-        hidden = self._losses.pop(tier_index, {})
+        affected_slots = self._losses.pop(tier_index, {})
+
+        # Only the slots with other losses stay incomplete. Their backfills may be tried at once.
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
         self.backfillable = dict.fromkeys(self.incomplete, self.loss_number)
+
         if not is_kept:
-            self.lose(hidden)
+            self.lose(affected_slots)
         self._written_off &= self.incomplete
 
     def complete(self, slots: Iterable[int], loss_number: int | None = None) -> None:
-        """Mark slots as fully synced, unless they lost entries after their resync began.
+        """Mark slots as complete, unless they have lost entries since their backfill began.
 
-        ``loss_number`` is that of the newest loss at that beginning. With None, all losses
+        ``loss_number`` is the number of the newest loss at that beginning. With None, all losses
         count as repaired.
         """
         slots = set(slots)
-        lacking = self.incomplete & slots
-        self._clear(slots, loss_number)
-        self.known.update(lacking - self.incomplete)
+        previously_incomplete = self.incomplete & slots
+        self._forget_losses(slots, loss_number)
+        self.known.update(previously_incomplete - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
-        """Mark slots as fully synced, because no other node has entries to copy into them."""
+        """Mark slots as complete, because no other node has entries to copy into them."""
         self.unaccounted |= set(slots) - self.known
-        self._clear(set(slots), None)
+        self._forget_losses(set(slots), None)
         self.known.update(slots)
 
     def release(self, slots: Collection[int]) -> None:
         """Stop tracking losses in slots that this node no longer holds."""
-        self._clear(set(slots), None)
+        self._forget_losses(set(slots), None)
         self.known.difference_update(slots)
 
-    def _clear(self, slots: set[int], loss_number: int | None) -> None:
+    def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
+        """Forget these slots' losses up to ``loss_number``, or all their losses if it is None."""
+        repaired_up_to = inf if loss_number is None else loss_number
+
         for slot in self.partly_stored.keys() & slots:
-            if loss_number is None or self.partly_stored[slot] <= loss_number:
+            if self.partly_stored[slot] <= repaired_up_to:
                 del self.partly_stored[slot]
+
         for slot in self.incomplete & slots:
-            newest = max(losses.get(slot, 0) for losses in self._losses.values())
+            newest_loss = max(losses.get(slot, 0) for losses in self._losses.values())
+            # A slot with a later loss stays incomplete:
             # 1. A backfill of this slot begins, and brings x.
             # 2. A tier fails, and x is lost again.
             # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
             #    the replica that has it.
-            if loss_number is None or newest <= loss_number:
+            if newest_loss <= repaired_up_to:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
                 self._written_off.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
-            if loss_number is None or min(newest, self.backfillable.get(slot, 0)) <= loss_number:
+
+            if min(newest_loss, self.backfillable.get(slot, 0)) <= repaired_up_to:
                 self.backfillable.pop(slot, None)
 
     def lacks_for_good(self, slot: int) -> bool:
-        """Whether the slot may lack entries that only another holder can bring back."""
+        """Return whether the slot may be missing entries that only another holder can restore."""
         return slot in self._losses[GONE]
 
     def write_off(self, slots: Iterable[int]) -> int:
-        """Record that no other node has the entries that these slots lack.
+        """Record that no other node has the entries that these slots are missing.
 
         Returns:
             The number of newly lost slots. A slot counts only once until it is complete again.
         """
         slots = set(slots)
         self.unaccounted |= slots - self.known
-        new = slots - self._written_off
-        self._written_off |= new & self.incomplete
-        return len(new)
+
+        newly_lost = slots - self._written_off
+        self._written_off |= newly_lost & self.incomplete
+        return len(newly_lost)
 
     def due(self, now: float) -> list[int]:
         """Return the sorted slots whose missing entries should be fetched from peers now."""
-        again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
-        return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)
+        backfillable_slots = self.backfillable.keys() - self.visited
+        if backfillable_slots:
+            return sorted(backfillable_slots)
+
+        # When nothing else is left, retry the slots whose delay has ended.
+        retryable_slots = {slot for slot in self.incomplete if self.postponed.get(slot, now) <= now}
+        return sorted(retryable_slots - self.visited)
 
     def forget_partly_stored(self) -> None:
         """Stop asking for the entries of partly stored slots, as the cluster has no replicas."""
@@ -203,7 +228,7 @@ class Completeness:
         self.known.update(slots)
 
     def note_unknown(self, slots: Iterable[int]) -> None:
-        """Record that these slots may lack persistent entries which this node cannot name."""
+        """Record that these slots may be missing persistent entries that this node cannot name."""
         self.known.difference_update(slots)
 
     def note_unaccounted(self, slots: Iterable[int]) -> None:
@@ -225,7 +250,7 @@ class Completeness:
         self.passed_over.difference_update(slots)
 
     def use_visits(self, slots: Iterable[int]) -> None:
-        """Set the slots that this node holds only as a guest."""
+        """Set the slots that this node holds only until others have fetched its values."""
         self.visited = set(slots)
 
     def use_larger_disks(self, slots: set[int]) -> None:

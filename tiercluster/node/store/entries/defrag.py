@@ -1,4 +1,4 @@
-"""Moves the entries in memory closer together, so that the holes between them can be given back.
+"""Defragments memory by replacing entries with copies, so that empty pages can be given back.
 
 When most entries of one size leave, those that stay pin the pages of all. An object cannot be
 moved, but it can be replaced by a copy. Both allocators put that into a hole: CPython's fills one
@@ -31,31 +31,37 @@ def defragment(store: EntryStore) -> Iterator[None]:
     The generator yields after each step, which takes well under a millisecond.
     """
     copier = _Copier()
-    by_slot = store.directory.positions
+    positions_by_slot = store.directory.positions
     packed = store.packed
+
     for slot in range(SLOTS):
-        keys = list(by_slot[slot])
+        keys = list(positions_by_slot[slot])
         while keys:
             for key in keys[-STEP_KEYS:]:
-                _move(store, key, slot, copier)
+                _reallocate_entry(store, key, slot, copier)
             del keys[-STEP_KEYS:]
             yield
+
         # Neither a dict nor an array becomes smaller when its items leave one by one.
-        if len(by_slot[slot]) <= CROWDED_KEYS:
-            by_slot[slot] = dict(by_slot[slot])
+        if len(positions_by_slot[slot]) <= CROWDED_KEYS:
+            positions_by_slot[slot] = dict(positions_by_slot[slot])
         for leaf in packed.index.leaves.get(slot, [])[:]:
             leaf.shrink()
             yield
+
     for number in range(packed.warm.blocks.first, packed.numbers.last + 1):
-        if block := packed.warm.blocks.by_number.get(number):
+        block = packed.warm.blocks.by_number.get(number)
+        if block:
             block.reallocate(copier.copy)
         yield
 
 
-def _move(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
+def _reallocate_entry(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
+    """Replace the key, position and value objects of a hot-tier entry with equal copies."""
     hot = store.hot
     positions = store.directory.positions[slot]
-    if position := positions.pop(key, 0):
+    position = positions.pop(key, 0)
+    if position:
         key = copier.copy(key)
         position = position + 0  # a sum is a new object
         positions[key] = position
@@ -64,18 +70,25 @@ def _move(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
 
 
 class _Copier:
-    def __init__(self) -> None:
-        self._held: list[bytes] = []
-        self._held_bytes = 0
+    """Copies bytes objects into free holes in memory."""
 
-    def copy(self, old: bytes) -> bytes:
-        size = len(old)
-        if size >= LARGE:
-            return old
-        if size > SMALL:
-            if self._held_bytes > HELD_BYTES:
-                self._held = []
-                self._held_bytes = 0
-            self._held.append(old)
-            self._held_bytes += size
-        return b"".join((old, b""))  # a slice or a sum would be the same object
+    def __init__(self) -> None:
+        self._originals: list[bytes] = []
+        self._original_bytes = 0
+
+    def copy(self, original: bytes) -> bytes:
+        """Return an equal object at a new address, or the same object if it is large."""
+        size_bytes = len(original)
+        if size_bytes >= LARGE:
+            return original
+
+        # Keep the original alive for a while. The C library reuses the most recently freed memory
+        # first, so the next copy would otherwise land where this original was.
+        if size_bytes > SMALL:
+            if self._original_bytes > HELD_BYTES:
+                self._originals = []
+                self._original_bytes = 0
+            self._originals.append(original)
+            self._original_bytes += size_bytes
+
+        return b"".join((original, b""))  # a slice or a sum would be the same object

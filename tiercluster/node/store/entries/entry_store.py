@@ -1,9 +1,9 @@
-"""Everything this node holds, and what a lookup of a key can find there.
+"""Stores this node's cache entries in its three tiers (hot, warm, cold), and looks up keys in them.
 
-A key is in hot (`Directory`), or packed into a block (`packed`), or in neither, and a lookup finds
-its newest value or none. A persistent entry is also in the ledger, where a lookup ends.
-Whatever leaves while it is alive makes its slot incomplete (`Completeness`):
-then a miss proves nothing, and the replicas are asked.
+A key is in the hot tier (`Directory`), or packed into a block (`packed`), or in neither, and a
+lookup finds its newest value or none. A persistent entry is also in the ledger, which a lookup
+tries last. Losing a live entry makes its slot incomplete (`Completeness`). A miss in such a slot
+proves nothing, so the replicas are asked.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ NOBODYS = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entr
 # A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
 VERSION_SHIFT = 40
 
-NO_ROOM_S = 30.0  # until a slot is backfilled again if no tier took one of its entries
+NO_ROOM_S = 30.0  # how long a slot's backfill is delayed after no tier had room for an entry
 SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system was full
 
 
@@ -158,7 +158,9 @@ class EntryStore(Job):
         self.unpacked_bytes = 0
         self.is_sealed = False
         self.is_redundant = False
-        self._was_short = False  # at the last `_watch_room`, which acts when a shortage ends
+        self._was_short = (
+            False  # at the last `_track_disk_shortage`, which acts when a shortage ends
+        )
         self._live = [NOT_LIVE] * 3
         self._generations = [0] * 3  # by tier index; see `watch_tiers`
         tier_health.watch_trips(self.watch_tiers)  # or its slots would seem complete until a tick
@@ -174,20 +176,26 @@ class EntryStore(Job):
         tier, and was stored after this node last missed writes to its slot. Every check of a hot
         entry begins here.
         """
-        by_slot = self.directory.positions
+        # Hot path: the attributes are looked up once, outside the loop.
+        positions_by_slot = self.directory.positions
         min_epochs = self.min_epochs
         stamps = self.hot.stamps
         expires = self.hot.expires
+
         positions = []
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
-            position = by_slot[slot].get(key, 0)
-            born, stored_in = stamps[position]
+            position = positions_by_slot[slot].get(key, 0)
+            stored_epoch, stored_generation = stamps[position]
             # The minimum epoch keeps invariant I3. Without it:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
             #    has told it of the write, so it would serve x = 1.
-            if born >= min_epochs[slot] and stored_in == generation and expires[position] > at:
+            if (
+                stored_epoch >= min_epochs[slot]
+                and stored_generation == generation
+                and expires[position] > at
+            ):
                 positions.append(position)
             else:
                 positions.append(0)
@@ -199,16 +207,16 @@ class EntryStore(Job):
         """Return each key's position in the hot tier's arrays, or 0 if it is not readable there."""
         positions = self.current_positions(keys, slots, now, self.tier_health.live[HOT])
         if self.clears.count and self.clears.may_hide(keys):
-            for at, position in enumerate(positions):
-                if self.is_cleared(keys[at], slots[at], self.hot.versions[position]):
-                    positions[at] = 0
+            for index, position in enumerate(positions):
+                if self.is_cleared(keys[index], slots[index], self.hot.versions[position]):
+                    positions[index] = 0
         return positions
 
     def is_visible(self, key: bytes, slot: int, now: float) -> bool:
         return self.visible_positions((key,), (slot,), now)[0] > 0
 
     def is_garbage(self, key: bytes, slot: int, now: float) -> bool:
-        """Whether the key's entry in hot can never be read again."""
+        """Return whether the key's entry in the hot tier can never be read again."""
         generation = self.tier_health.generation(HOT)
         expired_before = self.expired_before(slot, now)
         (position,) = self.current_positions((key,), (slot,), expired_before, generation)
@@ -237,22 +245,29 @@ class EntryStore(Job):
             `find`: a key that is not visible in hot, or any key while a fault is injected.
         """
         hot = self.hot
-        freq = hot.policy.freq
+        read_counts = hot.policy.freq
         all_flags = hot.flags
         all_values = hot.values
-        positions = (
-            [0] * len(keys) if hot.faults.is_on else self.visible_positions(keys, slots, now)
-        )
+        if hot.faults.is_on:
+            positions = [0] * len(keys)
+        else:
+            positions = self.visible_positions(keys, slots, now)
+
+        # Hot path: position 0 (no entry) has an empty value, so a miss needs no branch here.
         flags = []
         values = []
         for position in positions:
-            if freq[position] < MAX_FREQ and position:
-                freq[position] += 1
+            if read_counts[position] < MAX_FREQ and position:
+                read_counts[position] += 1
             values.append(all_values[position])
             flags.append(all_flags[position])
+
         sizes = [*map(len, values)]
         if 0 in positions:
-            sizes = [size if at else MISS for at, size in zip(positions, sizes, strict=True)]
+            sizes = [
+                size if position else MISS for position, size in zip(positions, sizes, strict=True)
+            ]
+
         if any(positions):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
@@ -277,11 +292,15 @@ class EntryStore(Job):
     @property
     def is_all_in_hot(self) -> bool:
         """Whether a miss in the hot tier is final, so no other tier or replica need be asked."""
-        is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
-        may_lack = self.completeness.incomplete or self.completeness.partly_stored
+        is_hot_healthy = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
+        may_miss_entries = self.completeness.incomplete or self.completeness.partly_stored
         ledger_index = self.ledger_index
-        in_ledger = ledger_index.is_used and (ledger_index.unloaded or ledger_index.count)
-        return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
+        has_persistent_entries = ledger_index.is_used and (
+            ledger_index.unloaded or ledger_index.count
+        )
+        return is_hot_healthy and not (
+            self.packed.index.count or may_miss_entries or has_persistent_entries
+        )
 
     @property
     def is_loading(self) -> bool:
@@ -297,13 +316,13 @@ class EntryStore(Job):
         Changes to such slots are buffered. If the buffer overflowed, the node would have to discard
         the slots' persistent entries.
         """
-        is_waiting = self.ledger_index.defers_many and self.is_loading
-        return is_waiting and not self.ledger_index.unloaded.isdisjoint(slots)
+        is_buffer_filling = self.ledger_index.defers_many and self.is_loading
+        return is_buffer_filling and not self.ledger_index.unloaded.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """Return the key's entry if `read_hot` would find it, without counting a read."""
-        is_there = not self.hot.faults.is_on and self.is_visible(key, slot, now)
-        return self.directory.get(key, slot) if is_there else None
+        is_readable = not self.hot.faults.is_on and self.is_visible(key, slot, now)
+        return self.directory.get(key, slot) if is_readable else None
 
     def find(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
@@ -321,45 +340,68 @@ class EntryStore(Job):
             `Found` for a readable entry, None for an absent key, or `Unknown` if this node cannot
             tell. After `NeedsFetch`, read that entry into ``fetched`` (`block_reads.py`) and retry.
         """
-        found = self._find_in_tiers(key, slot, now, fetched, may_unpack)
-        if not self.ledger_index.is_used or isinstance(found, tuple):
-            return found
+
+        result = self._find_in_tiers(key, slot, now, fetched, may_unpack)
+        # Hot path: `Found` and `NeedsFetch` are the only tuples, so one check covers both.
+        if not self.ledger_index.is_used or isinstance(result, tuple):
+            return result
+
+        # The tiers do not have the key, so try the ledger, whose index may still be loading.
         if slot in self.ledger_index.unloaded:
             self.ledger_index.want((slot,))
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
-        id, expires = self.ledger_index.find(key, slot) or (0, now)
+
+        row = self.ledger_index.find(key, slot)
+        if row is None:
+            return result
+
+        row_id, expires = row
         if expires == UNCHECKED and slot in self.ledger_index.restoring:
             self.ledger_index.restore_next(slot)
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         if expires <= now:
-            return found
-        return self._find_packed(key, slot, address_of(id), expires, now, fetched, may_unpack)
+            return result
+
+        # Hot path: positional arguments are faster.
+        return self._find_packed(key, slot, address_of(row_id), expires, now, fetched, may_unpack)
 
     def _find_in_tiers(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:
+        """Look up a key in the hot tier and in the compressed blocks, but not in the ledger."""
         position = self.directory.positions[slot].get(key)
         if position is None:
-            packed = self.packed.index.find(key, slot)
-            if packed is not None and packed[1] > now:
-                return self._find_packed(key, slot, *packed, now, fetched, may_unpack)
-        elif self.is_visible(key, slot, now):
-            return self._find_in_hot(self.hot.entry(position), slot, now)
-        elif self.hot.expires[position] > now and not self.is_garbage(key, slot, now):
-            return OUT
-        return self._absent(slot)
+            index_entry = self.packed.index.find(key, slot)
+            if index_entry is not None:
+                address, expires = index_entry
+                if expires > now:
+                    # Hot path: positional arguments are faster.
+                    return self._find_packed(key, slot, address, expires, now, fetched, may_unpack)
+            return self._result_for_missing_key(slot)
 
-    def _absent(self, slot: int) -> Unknown | None:
+        if self.is_visible(key, slot, now):
+            return self._find_in_hot(self.hot.entry(position), slot, now)
+
+        # An entry that is valid but not visible means that the hot tier is out of service.
+        if self.hot.expires[position] > now and not self.is_garbage(key, slot, now):
+            return OUT
+        return self._result_for_missing_key(slot)
+
+    def _result_for_missing_key(self, slot: int) -> Unknown | None:
+        """Return LACKING if a replica may have a key that is not here, and otherwise None."""
         return LACKING if self.completeness.may_lack(slot) else None
 
     def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
+        """Read an entry of the hot tier. Report a failed read, and discard a corrupt entry."""
         value = self.hot.read(entry)
         if not isinstance(value, Failure):
             self._hot_breaker.record_success(now)
             return _new(Found, (entry.version, entry.flags, entry.expires, value, HOT, 0))
+
         self.tier_health.failed(HOT, value, now)
         if value.kind is not FailureKind.CORRUPT:
             return FAILED
+
         self.directory.remove(entry.key, slot)
         self.lose((slot,), "unreadable")
         return LACKING
@@ -374,21 +416,29 @@ class EntryStore(Job):
         fetched: Fetched,
         may_unpack: bool,
     ) -> LookupResult:
-        tier_index, serial, size_bytes = self.locate(address)
+        """Return the lookup result for a key whose index entry points to ``address``.
+
+        A block in memory is unpacked at once if ``may_unpack`` is set. For any other block that is
+        not in ``fetched`` yet, the result is `NeedsFetch`.
+        """
+        tier_index, disk_serial, block_bytes = self.locate(address)
         if tier_index == GONE:
-            return self._absent(slot)
+            return self._result_for_missing_key(slot)
         if self.tier_health.live[tier_index] == NOT_LIVE:
             return OUT
+
         if address not in fetched:
-            if serial or not may_unpack:
+            if disk_serial or not may_unpack:  # the serial is 0 for a block in memory
                 return _new(NeedsFetch, (slot, address))
-            self.unpacked_bytes += size_bytes
+            self.unpacked_bytes += block_bytes
             fetched[address] = self.unpack(slot, address, tier_index, now)
+
         record = fetched[address]
         if isinstance(record, Unknown):
             return record
+        # The index holds only hashes, so the record may belong to another key.
         if record is None or record.key != key or self.is_cleared(key, slot, record.version):
-            return self._absent(slot)
+            return self._result_for_missing_key(slot)
         return _new(
             Found, (record.version, record.flags, expires, record.value, tier_index, address)
         )
@@ -399,26 +449,39 @@ class EntryStore(Job):
 
     def is_at(self, key: bytes, slot: int, address: int) -> bool:
         """Return whether the key's current entry is still stored at this address."""
-        if address < 0:
-            return address_of((self.ledger_index.find(key, slot) or (0,))[0]) == address
-        return (self.packed.index.find(key, slot) or (0,))[0] == address
+        is_in_ledger = address < 0
+        if is_in_ledger:
+            row_id, _ = self.ledger_index.find(key, slot) or (0, None)
+            return address_of(row_id) == address
+
+        current_address, _ = self.packed.index.find(key, slot) or (0, None)
+        return current_address == address
 
     def mark(self, address: int) -> bool:
-        """Note a read of the entry; True if it was read before, or may have been."""
+        """Record a read of the entry. Return True if it was read before, or may have been."""
         # Rows count their own reads: `LedgerTable.note_hits`.
         return address < 0 or self.packed.mark(address)
 
     def unpack(
         self, slot: int, address: int, tier_index: TierIndex, now: float, heads: bool = False
     ) -> Record | Unknown | None:
-        """Read a live entry from its block in memory. ``heads``: its value may be left out."""
-        if address < 0:
+        """Read a live entry from its block in memory, and report the result to the tier's health.
+
+        With ``heads`` only the metadata is needed, so the value may be left out.
+
+        Returns:
+            The entry, FAILED if the read failed, or None if the entry is corrupt and was discarded.
+        """
+        if address < 0:  # a persistent entry that is waiting to be written to the ledger
             return self.ledger_index.pending_record(address)
-        record = (self.warm if tier_index == WARM else self.packed.leaving).read(address, heads)
+
+        source = self.warm if tier_index == WARM else self.packed.leaving
+        record = source.read(address, heads)
         if not isinstance(record, Failure):
             if tier_index == WARM:
                 self.tier_health.succeeded(WARM, now)
             return record
+
         self.tier_health.failed(tier_index, record, now)
         if record.kind is not FailureKind.CORRUPT:
             return FAILED
@@ -430,19 +493,31 @@ class EntryStore(Job):
         if key in self.directory.positions[slot]:
             tier_index = GONE if self.is_garbage(key, slot, now) else HOT
         else:
-            indexed = self.packed.index.find(key, slot)
-            tier_index = self.packed.locate(indexed[0])[0] if indexed and indexed[1] > now else GONE
+            tier_index = GONE
+            index_entry = self.packed.index.find(key, slot)
+            if index_entry is not None:
+                address, expires = index_entry
+                if expires > now:
+                    tier_index, _, _ = self.packed.locate(address)
+
         if tier_index != GONE or not self.ledger_index.is_used:
             return tier_index
-        if slot in self.ledger_index.unloaded:  # if the disk works, a lookup says to ask again
+
+        if slot in self.ledger_index.unloaded:
+            # If the disk works, a lookup of this key tells its caller to ask again later.
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
-        id, expires = self.ledger_index.find(key, slot) or (0, now)
-        return COLD if expires > now and not self.ledger_index.is_copied(id) else GONE
+
+        row_id, expires = self.ledger_index.find(key, slot) or (0, now)
+        is_only_in_ledger = expires > now and not self.ledger_index.is_copied(row_id)
+        return COLD if is_only_in_ledger else GONE
 
     def has_expired_entry(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether the key has an expired entry that still takes space in a lower tier."""
-        indexed = self.packed.index.find(key, slot) or self.ledger_index.find(key, slot)
-        return indexed is not None and UNCHECKED < indexed[1] <= now
+        index_entry = self.packed.index.find(key, slot) or self.ledger_index.find(key, slot)
+        if index_entry is None:
+            return False
+        _, expires = index_entry
+        return UNCHECKED < expires <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
         """Record that the key was read at its owner, so that this replica evicts it later.
@@ -453,14 +528,20 @@ class EntryStore(Job):
         ledger_index = self.ledger_index
         if ledger_index.is_used and (ledger_index.find(key, slot) or key in ledger_index.displaced):
             ledger_index.note_hits(key, slot, hits, is_read=True)
-        elif found := self.packed.index.find(key, slot):
-            self.packed.mark(found[0])
+            return
+
+        index_entry = self.packed.index.find(key, slot)
+        if index_entry is not None:
+            address, _ = index_entry
+            self.packed.mark(address)
 
     def count(self, tier_index: TierIndex) -> int:
-        """How many entries a tier has."""
+        """Return the number of entries in a tier."""
         if tier_index == COLD:
             return self.packed.count(COLD) + self.ledger_index.count
-        return self.directory.count if tier_index == HOT else self.packed.count(WARM)
+        if tier_index == HOT:
+            return self.directory.count
+        return self.packed.count(WARM)
 
     @property
     def has_entries_out(self) -> bool:
@@ -473,11 +554,12 @@ class EntryStore(Job):
     @property
     def held(self) -> int:
         """The number of entries in all tiers."""
-        return sum(map(self.count, (HOT, WARM, COLD)))
+        return self.count(HOT) + self.count(WARM) + self.count(COLD)
 
     # --- changes ----------------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap) -> None:
+        """Take the level of redundancy and the secret for key hashes from a new tier map."""
         self.is_redundant = tier_map.copies > 1 and not tier_map.may_hide_entries
         if not self.hashes.secret:  # a process never changes its cluster
             self.hashes.use_secret(tier_map.hash_secret)
@@ -500,9 +582,12 @@ class EntryStore(Job):
         """
         if self.is_sealed:
             return
+
         self.owned = owned
-        # A new owner may lack a manifest that we have seen. Its writer then stores it again.
+
+        # A new owner may be missing a manifest that we have seen. Its writer then stores it again.
         self.parts.committed.clear()
+
         # New versions are above those that any owner gave out under an earlier ring.
         self.raise_version(ring_version << VERSION_SHIFT)
         self.set_min_epochs(min_epochs, epoch)
@@ -519,26 +604,31 @@ class EntryStore(Job):
         """
         if self.is_sealed:
             return
-        hidden = self.hidden_by(min_epochs)
+
+        newly_hidden_slots = self.hidden_by(min_epochs)
         self.min_epochs = list(min_epochs)
         self.epoch = epoch
         self.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
-        self.doubt(hidden)
+        self.doubt(newly_hidden_slots)
 
     def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
         """Return the slots whose entries `set_min_epochs` would hide as possibly outdated.
 
         These are the slots whose number in ``min_epochs`` is above their current minimum.
         """
-        before = min_epochs if self.is_sealed else self.min_epochs
-        return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
+        if self.is_sealed:
+            return []
+        current = self.min_epochs
+        return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > current[slot]]
 
     def doubt(self, slots: Sequence[int]) -> None:
         """Hide these slots' entries in the lower tiers, until their owners validate them."""
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.unchecked.add(slot)
-        self.unchecked |= self.ledger_index.doubt(set(slots) - self.ledger_index.suspended.keys())
+
+        unsuspended_slots = set(slots) - self.ledger_index.suspended.keys()
+        self.unchecked |= self.ledger_index.doubt(unsuspended_slots)
         self.clears.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
@@ -551,12 +641,14 @@ class EntryStore(Job):
         and ``unsettled`` names keys that must not be restored.
         """
         for slot, baseline in baselines.items():
-            changed = ChangedKeys()
-            changed.update(unsettled.get(slot, changed))
+            changed_keys = ChangedKeys()
+            if slot in unsettled:
+                changed_keys.update(unsettled[slot])
             for tombstone in self.clears:  # the purge does not see hidden rows
                 if tombstone.slots[slot]:
-                    changed.add_prefix(tombstone.selector, tombstone.version)
-            self.ledger_index.suspend(slot, baseline, changed)
+                    changed_keys.add_prefix(tombstone.selector, tombstone.version)
+            self.ledger_index.suspend(slot, baseline, changed_keys)
+
         self.unchecked |= self.ledger_index.suspended.keys() & baselines
 
     def note_cleared(self, selector: bytes, slots: Sequence[int], version: int) -> None:
@@ -570,8 +662,8 @@ class EntryStore(Job):
 
     def resume_checks(self, slots: Iterable[int]) -> None:
         """Wait again for the owners of these slots, which may have had unchecked entries before."""
-        below = self.packed.index.leaves.keys() | self.ledger_index.unloaded
-        self.unchecked |= below.intersection(slots)
+        slots_in_lower_tiers = self.packed.index.leaves.keys() | self.ledger_index.unloaded
+        self.unchecked |= slots_in_lower_tiers.intersection(slots)
 
     def end_checks(self, slots: Collection[int]) -> None:
         """Discard the hidden entries of these slots that no owner has confirmed as current."""
@@ -603,9 +695,9 @@ class EntryStore(Job):
         return self.next_versions(1)[0]
 
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
-        """Store all of these entries in hot, or none.
+        """Store all of these entries in the hot tier, or none of them.
 
-        Each replaces its key's entry in any tier. A key that is in hot keeps its eviction rank.
+        Each replaces its key's entry in any tier. A key that was already hot keeps its rank.
 
         Args:
             batch: The entries.
@@ -618,35 +710,50 @@ class EntryStore(Job):
         packed = self.packed
         directory = self.directory
         ledger = self.ledger_index
+
         slots, keys, versions, flags, expiries, values = batch
-        if failure := hot.check_write(values):
+        failure = hot.check_write(values)
+        if failure:
             return failure
+
         stamp = hot.stamp(self.epoch, self.tier_health.generation(HOT))
-        for at, key in enumerate(keys):
-            slot = slots[at]
+        for index, key in enumerate(keys):
+            slot = slots[index]
             positions = directory.positions[slot]
-            old = positions.get(key, 0)
+            old_position = positions.get(key, 0)
+            # Hot path: positional arguments are faster.
             position = hot.put(
-                old, key, versions[at], flags[at], expiries[at], values[at], stamp, is_promotion
+                old_position,
+                key,
+                versions[index],
+                flags[index],
+                expiries[index],
+                values[index],
+                stamp,
+                is_promotion,
             )
-            if not old:
+
+            if not old_position:
                 positions[key] = position
                 if packed.index.count:
                     packed.forget(key, slot)
-            elif old in hot.policy.pinned:
-                hot.policy.unpin(old)
+            elif old_position in hot.policy.pinned:
+                hot.policy.unpin(old_position)
+
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
-            if flags[at] >= PERSISTENT:
-                record = Record(key, versions[at], flags[at], values[at])
-                ledger.keep(record, slot, expiries[at], is_in_hot=True)
-            elif flags[at] & COST and not is_promotion:
-                hot.policy.hit(position)  # so a full disk admits it
+            if flags[index] >= PERSISTENT:
+                record = Record(key, versions[index], flags[index], values[index])
+                ledger.keep(record, slot, expiries[index], is_in_hot=True)
+            elif flags[index] & COST and not is_promotion:
+                hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
+
         if self.accounts:
-            self._charge_hot(batch, is_promotion)
+            self._charge_to_quotas(batch, is_promotion)
         return None
 
-    def _charge_hot(self, batch: Batch, is_promotion: bool) -> None:
+    def _charge_to_quotas(self, batch: Batch, is_promotion: bool) -> None:
+        """Record new hot entries as recently used, and charge writes to their namespaces."""
         positions = self.directory.positions
         keys = zip(batch.keys, batch.slots, strict=True)
         self.accounts.note_used([positions[slot][key] for key, slot in keys])
@@ -654,14 +761,24 @@ class EntryStore(Job):
             self.accounts.charge(batch.keys, batch.values)
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
-        """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
+        """Change the expiry of the key's entry in any tier, even one that is out of service."""
         self.ledger_index.retime(key, slot, expires)
-        if position := self.directory.positions[slot].get(key):
+
+        position = self.directory.positions[slot].get(key)
+        if position:
             self.hot.expires[position] = expires
+            return
+
+        index_entry = self.packed.index.find(key, slot)
+        if index_entry is None:
+            return
+
+        # An entry that is hidden as possibly outdated (UNCHECKED) must stay hidden:
         # 1. We have x = 1 from before a gap, in which x = 2 was written.
         # 2. A client touches x. With that time in its index entry, x = 1 would be visible again.
-        elif (found := self.packed.index.find(key, slot)) and found[1] != UNCHECKED:
-            self.packed.index.put(key, slot, found[0], expires)
+        address, old_expiry = index_entry
+        if old_expiry != UNCHECKED:
+            self.packed.index.put(key, slot, address, expires)
 
     def forget(self, key: bytes, slot: int) -> None:
         """Remove the key from all tiers, in service or not."""
@@ -680,10 +797,15 @@ class EntryStore(Job):
         """Remove the key's hot-tier entry if it is expired or invalid. Return whether it was."""
         if not self.is_garbage(key, slot, now):
             return False
+
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
-        if position and (tombstone := self.clears.hiding(key, slot, self.hot.versions[position])):
-            tombstone.note_removed(key)  # only the prefix delete has ended it
-            self.forget(key, slot)
+        if position:
+            # The entry is otherwise valid, so only a prefix delete can have ended it.
+            tombstone = self.clears.hiding(key, slot, self.hot.versions[position])
+            if tombstone:
+                tombstone.note_removed(key)
+                self.forget(key, slot)
+
         self.directory.remove(key, slot)
         return True
 
@@ -693,17 +815,18 @@ class EntryStore(Job):
         """Record the loss of live entries, which makes their slots incomplete.
 
         Args:
-            slots: The affected slots; None if any may be.
+            slots: The affected slots, or None if any slot of this node may be affected.
             reason: One of REASONS.
             count: The number of entries. With 0 nothing happens.
         """
         if count:
+            affected_slots = self.kept if slots is None else slots
             self.left[reason] += count
-            self.completeness.lose(self.kept if slots is None else slots)
+            self.completeness.lose(affected_slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
         """Record that this node is about to lose its parts of a large value, and why."""
-        self.missing.note_parts([held.part for held in value.parts], value.band, cause)
+        self.missing.note_parts([stored.part for stored in value.parts], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
         """Record that the disk has evicted live entries of these slots, or of any if None.
@@ -714,11 +837,13 @@ class EntryStore(Job):
         """
         if not count:
             return
+
         slots = self.kept if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
             self.left["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_S)
             return
+
         self.left["evicted"] += count
         if self.budget.is_short:
             self.completeness.note_partly_stored(slots)
@@ -726,18 +851,19 @@ class EntryStore(Job):
     def note_space(self, size_bytes: int) -> None:
         """Record the space available to the cold tier: the size of its files plus free space."""
         self.budget.note_space(size_bytes)
-        self._watch_room()
+        self._track_disk_shortage()
 
-    def _watch_room(self) -> None:
+    def _track_disk_shortage(self) -> None:
         """Track a shortage of disk space, and fetch evicted entries again once it is over.
 
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
         if not self.budget.is_short:
             self.missing.end_shortage()
-        has_ended = self._was_short and not self.budget.is_short
+
+        has_shortage_ended = self._was_short and not self.budget.is_short
         self._was_short = self.budget.is_short
-        if has_ended and self.completeness.partly_stored:
+        if has_shortage_ended and self.completeness.partly_stored:
             self.completeness.lose(self.completeness.partly_stored.keys() & self.kept)
 
     def drop(self, slot: int, now: float) -> None:
@@ -746,17 +872,20 @@ class EntryStore(Job):
         self.completeness.postpone((slot,), now + NO_ROOM_S)
 
     def drop_oversized(self, slot: int) -> None:
-        """Record that an entry is too large for this node, so that no resync waits for it."""
+        """Record that an entry is too large for this node, so that no backfill waits for it."""
         self.left["dropped_too_large"] += 1
         self.completeness.note_partly_stored((slot,))
 
     def discard(self, slot: int, address: int) -> None:
         """Discard the unreadable entry at this address, and count it as lost or evicted."""
-        if address > 0:
-            self.lose((slot,), "unreadable", self.packed.release(address))
+        is_in_block = address > 0  # the ledger's addresses are negative
+        if is_in_block:
+            was_alive = self.packed.release(address)
+            self.lose((slot,), "unreadable", count=1 if was_alive else 0)
         elif self.ledger_index.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
             self.left["evicted"] += self.ledger_index.discard(slot, address)
-            # The read that has found the row gone is answered before the commit is reported.
+            # The read that found the row missing is answered before the ledger reports the
+            # eviction. So mark the slot now, if a node with a larger disk may still have the entry.
             if slot in self.completeness.filled_first:
                 self.completeness.note_partly_stored((slot,))
         else:
@@ -767,9 +896,8 @@ class EntryStore(Job):
 
         The entry is searched for in ``key_hashes``, a range of key hashes.
         """
-        self.lose(
-            (slot,), "unreadable", self.ledger_index.discard_damaged(slot, address, key_hashes)
-        )
+        discarded_count = self.ledger_index.discard_damaged(slot, address, key_hashes)
+        self.lose((slot,), "unreadable", discarded_count)
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
@@ -781,6 +909,7 @@ class EntryStore(Job):
         self.watch_tiers()
 
     def counters(self) -> Counters:
+        """Return the store's metrics, as pairs of a name and a value."""
         return (
             ("entries", self.held),
             ("rows_damaged", self.ledger_index.counts["rows_damaged"]),
@@ -792,18 +921,24 @@ class EntryStore(Job):
         )
 
     def watch_tiers(self) -> None:
-        """Update which slots lack entries after a tier fails, returns, is reset or grows."""
-        self._watch_room()
+        """Update which slots are missing entries after a tier fails, returns, is reset or grows."""
+        self._track_disk_shortage()
+
         for tier_index in TIER_INDEXES:
-            live = self.tier_health.live[tier_index]
-            if self._generations[tier_index] != self.tier_health.generation(tier_index):
-                self._generations[tier_index] = self.tier_health.generation(tier_index)
+            live_generation = self.tier_health.live[tier_index]
+            generation = self.tier_health.generation(tier_index)
+            was_reset = self._generations[tier_index] != generation
+            if was_reset:
+                self._generations[tier_index] = generation
                 self._abandon_entries(tier_index)
-            was, self._live[tier_index] = self._live[tier_index], live
-            if was == NOT_LIVE and live != NOT_LIVE:
+
+            was_in_service = self._live[tier_index] != NOT_LIVE
+            is_in_service = live_generation != NOT_LIVE
+            self._live[tier_index] = live_generation
+            if is_in_service and not was_in_service:
                 self.completeness.end_outage(tier_index, is_kept=True)
                 self.clears.scan_again()
-            elif was != NOT_LIVE and live == NOT_LIVE and self.count(tier_index):
+            elif was_in_service and not is_in_service and self.count(tier_index):
                 self.completeness.lose(self.kept, tier_index)
 
     def keep_disk(self) -> None:
@@ -832,6 +967,7 @@ class EntryStore(Job):
             for value in self.parts.values.values():
                 self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
+
         self._abandon_entries(tier_index)
 
     def _abandon_entries(self, tier_index: TierIndex) -> None:
@@ -840,16 +976,18 @@ class EntryStore(Job):
         Entries in the hot tier become invisible, and are removed in the background. The parts of
         large values stay, because they never change and each read verifies them.
         """
-        count = self.count(tier_index)
-        self.left["tier_lost"] += count
-        if count and self._live[tier_index] != NOT_LIVE:
+        entry_count = self.count(tier_index)
+        self.left["tier_lost"] += entry_count
+        if entry_count and self._live[tier_index] != NOT_LIVE:
             self.completeness.lose(self.kept)
         self.completeness.end_outage(tier_index, is_kept=False)
+
         if tier_index == HOT:
             self.ledger_index.forget_copies(range(SLOTS))
         else:
             blocks = self.warm.blocks if tier_index == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
+
         if tier_index == COLD:
             self.log.clear()
             self.abandon_ledger()
@@ -874,6 +1012,7 @@ class Directory:
         return self._hot.policy.count
 
     def get(self, key: bytes, slot: int) -> Entry | None:
+        """Return the key's entry in the hot tier, valid or not, or None if there is none."""
         position = self.positions[slot].get(key)
         return self._hot.entry(position) if position else None
 
@@ -883,7 +1022,8 @@ class Directory:
 
     def hit(self, key: bytes, slot: int) -> None:
         """Count a read of the key's entry, if it is here."""
-        if position := self.positions[slot].get(key):
+        position = self.positions[slot].get(key)
+        if position:
             self._hot.policy.hit(position)
 
     def was_read(self, key: bytes, slot: int) -> bool:
@@ -893,7 +1033,9 @@ class Directory:
         return position > 0 and (policy.freq[position] > 0 or not policy.is_new(position))
 
     def remove(self, key: bytes, slot: int) -> None:
-        if position := self.positions[slot].pop(key, 0):
+        """Remove the key from the hot tier. A persistent entry stays in the ledger."""
+        position = self.positions[slot].pop(key, 0)
+        if position:
             if self._hot.flags[position] >= PERSISTENT:
                 self._ledger_index.copy_left(key, slot)
             self._hot.drop(position)

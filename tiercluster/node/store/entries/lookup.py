@@ -1,4 +1,4 @@
-"""Fetches a request's entries before the request runs.
+"""Fetches the entries that a request needs from the disk or the replicas, before the request runs.
 
     in memory --> at once
     on disk --> read, then look again: it may have changed meanwhile
@@ -104,13 +104,13 @@ class Lookup(Job):
 
     def __post_init__(self) -> None:
         # The queries that wait for the disk, with the time and the keys for asking the replicas.
-        self._impatient: dict[Query, tuple[float, Keys]] = {}
+        self._waiting_for_disk: dict[Query, tuple[float, Keys]] = {}
 
     def tick(self, now: float) -> None:
         """Turn to the replicas for the reads that the disk has not answered in time."""
-        for query, (due, keys) in list(self._impatient.items()):
-            if now >= due and query in self._impatient:
-                del self._impatient[query]
+        for query, (ask_replicas_at, keys) in list(self._waiting_for_disk.items()):
+            if now >= ask_replicas_at and query in self._waiting_for_disk:
+                del self._waiting_for_disk[query]
                 self._bypass_disk(query, keys, now)
 
     def run(self, query: Query, now: float) -> Answer | None:
@@ -122,114 +122,173 @@ class Lookup(Job):
         store = self.store
         fetched = query.fetched
         find = store.find
-        most = store.unpacked_bytes + AT_ONCE_BYTES
+
+        # Blocks in memory are unpacked at once, but only up to AT_ONCE_BYTES.
+        unpack_limit = store.unpacked_bytes + AT_ONCE_BYTES
         results = [
-            find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
+            find(key, slot, now, fetched, store.unpacked_bytes < unpack_limit)
+            for key, slot in query.keys
         ]
         if query.doubts_absence:
-            results = [result or LACKING for result in results]
-        unsure = [at for at, result in enumerate(results) if result and type(result) is not Found]
-        if unsure and query.rounds and self._fetch(query, results, unsure, now):
+            results = [LACKING if result is None else result for result in results]
+
+        unresolved_indexes = [
+            index for index, result in enumerate(results) if result and type(result) is not Found
+        ]
+        if (
+            unresolved_indexes
+            and query.rounds
+            and self._start_fetch(query, results, unresolved_indexes, now)
+        ):
             return None
+
         outcomes: list[Outcome] = results  # type: ignore[assignment]
-        for at in unsure:
-            outcomes[at] = self._outcome(*query.keys[at], results[at], query, now)
+        for index in unresolved_indexes:
+            key, slot = query.keys[index]
+            outcomes[index] = self._final_outcome(key, slot, results[index], query, now)
         self.replicas.forget(query.from_replicas)
         return query.act(outcomes, now)
 
-    def _fetch(
-        self, query: Query, results: list[LookupResult], unsure: list[int], now: float
+    def _start_fetch(
+        self, query: Query, results: list[LookupResult], unresolved_indexes: list[int], now: float
     ) -> bool:
-        """Start fetching unresolved keys from the disk or replicas. Return whether it began."""
-        query.rounds -= 1
-        theirs = query.from_replicas
-        below = {
-            result: query.keys[at]
-            for at in unsure
-            if type(result := results[at]) is NeedsFetch
-            and not isinstance(theirs.get(query.keys[at][0]), Found)
-        }
-        if below:
-            self._read(query, below, now)
-            return True
-        doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
-        keys = [(key, slot) for key, slot in doubtful.items() if key not in theirs]
-        return bool(keys) and self.replicas.get(keys, query, self._next_wait(query), now)
+        """Start fetching unresolved keys from blocks, or else from the replicas.
 
-    def _read(self, query: Query, below: dict[NeedsFetch, tuple[bytes, int]], now: float) -> None:
+        Returns:
+            Whether a fetch has begun. If so, the query runs again when the fetch ends.
+        """
+        query.rounds -= 1
+        from_replicas = query.from_replicas
+
+        keys_in_blocks = {}
+        for index in unresolved_indexes:
+            result = results[index]
+            key, slot = query.keys[index]
+            if type(result) is NeedsFetch and not isinstance(from_replicas.get(key), Found):
+                keys_in_blocks[result] = key, slot
+        if keys_in_blocks:
+            self._read_from_blocks(query, keys_in_blocks, now)
+            return True
+
+        slots_by_key = dict(
+            query.keys[index] for index in unresolved_indexes if results[index] is not LATER
+        )
+        unasked_keys = [
+            (key, slot) for key, slot in slots_by_key.items() if key not in from_replicas
+        ]
+        if not unasked_keys:
+            return False
+        return self.replicas.get(unasked_keys, query, self._begin_wait(query), now)
+
+    def _read_from_blocks(
+        self, query: Query, keys_in_blocks: dict[NeedsFetch, tuple[bytes, int]], now: float
+    ) -> None:
         """Read entries from the disk. A request first tries the replicas if the disk is late."""
         origin = query.origin
-        if origin and query.rounds and not query.from_replicas:
-            keys = [(key, slot) for key, slot in below.values() if self.replicas.exist(slot)]
-            if keys and self.cold_queue.is_late(now):
-                self._bypass_disk(query, keys, now)
+        may_ask_replicas = origin and query.rounds and not query.from_replicas
+        if may_ask_replicas:
+            replicated_keys = [
+                (key, slot) for key, slot in keys_in_blocks.values() if self.replicas.exist(slot)
+            ]
+            if replicated_keys and self.cold_queue.is_late(now):
+                self._bypass_disk(query, replicated_keys, now)
                 return
-            if keys:
-                self._impatient[query] = now + self.cold_queue.deadline_s, keys
-        # Unlike a read, a write cannot outwait its deadline, and so must not wait behind reads.
-        limits = query.until, query.heads, query.max_bytes, _is_write(origin)
-        self.block_reads.start(
-            Reading([*below], query.fetched, self._next_wait(query), *limits), now
+            if replicated_keys:
+                self._waiting_for_disk[query] = now + self.cold_queue.deadline_s, replicated_keys
+
+        reading = Reading(
+            wanted=[*keys_in_blocks],
+            fetched=query.fetched,
+            then=self._begin_wait(query),
+            until=query.until,
+            heads=query.heads,
+            max_bytes=query.max_bytes,
+            # Unlike a read, a write is refused after its deadline, so it must not wait behind
+            # reads.
+            is_urgent=_is_write(origin),
         )
+        self.block_reads.start(reading, now)
 
     def _bypass_disk(self, query: Query, keys: Keys, now: float) -> None:
-        resume = self._next_wait(query)
+        """Ask the replicas instead of a slow disk. If there are none, run the query again now."""
+        resume = self._begin_wait(query)
         if not self.replicas.get(keys, query, resume, now):
             resume(now)
 
-    def _next_wait(self, query: Query) -> Callable[[float], None]:
+    def _begin_wait(self, query: Query) -> Callable[[float], None]:
         """Return the callback that runs the query again, and disable any earlier one."""
         query.waits += 1
         return partial(self._resume, query, query.waits)
 
-    def _resume(self, query: Query, wait: int, now: float) -> None:
-        if wait == query.waits:
-            self._impatient.pop(query, None)
-            self._again(query, now)
+    def _resume(self, query: Query, wait_number: int, now: float) -> None:
+        """Run the query again after a wait, unless a newer wait has replaced that one."""
+        if wait_number == query.waits:
+            self._waiting_for_disk.pop(query, None)
+            self._run_again(query, now)
 
-    def _again(self, query: Query, now: float) -> None:
+    def _run_again(self, query: Query, now: float) -> None:
+        """Run a query again after it has waited, and send its answer if it has one now."""
         origin = query.origin
-        owned = self.store.owned
-        # A write passed the gate before its wait:
-        # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
-        # 2. The new owner accepts another CAS on the same version.
-        # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
-        if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
-            self.replicas.forget(query.from_replicas)
-            self.outbox.answer(origin, _NOT_OWNED)
-            return
-        # The gate has checked its deadline, too. The client may have given up since, and written
-        # the key again. If it is still waiting, it sends the write with a new deadline.
-        if origin and _is_write(origin) and 0 < origin.deadline < now:
-            self.replicas.forget(query.from_replicas)
-            self.outbox.answer(origin, NOT_NOW)
-            return
-        # What came from a replica may be the earlier attempt of this very write (`Retries`).
-        if origin and origin.is_in_doubt and self.replicas.is_new([s for _, s in query.keys], now):
-            self.replicas.forget(query.from_replicas)
-            self.outbox.answer(origin, _MAY_BE_APPLIED)
-            return
+        if origin:
+            refusal = self._refusal_after_wait(query, origin, now)
+            if refusal:
+                self.replicas.forget(query.from_replicas)
+                self.outbox.answer(origin, refusal)
+                return
+
         # Each round starts from the key again, not from what was fetched:
         # 1. A GET finds x = 1 on disk, and waits.
         # 2. A SET of x = 2 is acknowledged.
         # 3. The disk answers. Taken as it is, x = 1 would be promoted, and be read from then on.
-        if (answer := self.run(query, now)) and origin:
+        answer = self.run(query, now)
+        if answer and origin:
             self.outbox.answer(origin, answer)
 
-    def _outcome(
+    def _refusal_after_wait(self, query: Query, origin: Origin, now: float) -> Answer | None:
+        """Return the refusal for a request that is no longer safe to run, or None if it is safe."""
+        # Ownership was checked before the wait, but may have changed since:
+        # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
+        # 2. The new owner accepts another CAS on the same version.
+        # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
+        owned = self.store.owned
+        if origin.client and not all(owned[slot] for _, slot in query.keys):
+            return _NOT_OWNED
+
+        # After a write's deadline, the client may have given up and written the key again. A client
+        # that is still waiting sends the write with a new deadline.
+        if _is_write(origin) and 0 < origin.deadline < now:
+            return NOT_NOW
+
+        # An entry from a replica may be the earlier attempt of this very write (`Retries`).
+        if origin.is_in_doubt and self.replicas.is_new([slot for _, slot in query.keys], now):
+            return _MAY_BE_APPLIED
+        return None
+
+    def _final_outcome(
         self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
     ) -> Outcome:
+        """Decide the outcome for a key that this node could not read, using the replicas' answer.
+
+        ``result`` is what the lookup on this node returned. The outcome None means that the key is
+        absent, and LATER that the client should ask again.
+        """
         is_unread = type(result) is NeedsFetch or result is LATER
         if is_unread and not isinstance(query.from_replicas.get(key), Found):
             return LATER
-        theirs = query.from_replicas.get(key, LATER) if self.replicas.exist(slot) else None
-        if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
-            if result is OUT and query.shows_out:
-                return OUT
-            if is_unread:
-                return LATER
-            return FAILED if result is FAILED else None
-        return theirs
+
+        replica_entry = None
+        if self.replicas.exist(slot):
+            replica_entry = query.from_replicas.get(key, LATER)
+        is_expired = isinstance(replica_entry, Found) and replica_entry.expires <= now
+        if replica_entry is not None and not is_expired:
+            return replica_entry
+
+        # No replica has the key, so the result on this node decides.
+        if result is OUT and query.shows_out:
+            return OUT
+        if is_unread:
+            return LATER
+        return FAILED if result is FAILED else None
 
 
 class Replicas(Protocol):
@@ -264,9 +323,14 @@ class Replicas(Protocol):
         now: float,
         most: int = 0,
     ) -> None:
-        """List the replicas' keys with a prefix, from the scan position ``first`` on (`walk.py`).
+        """List the replicas' keys that begin with a prefix, in these slots.
 
-        The callback ``then`` gets the keys and the position up to which the list is complete, or
-        None if a replica did not answer. ``most`` is the page size for each replica, or 0 for the
-        default.
+        Args:
+            prefix: The encoded prefix.
+            slots: The slots to list.
+            first: The scan position at which the list begins; see `walk.py`.
+            then: Called with the keys and the position up to which the list is complete, or with
+                None if a replica did not answer.
+            now: The monotonic time.
+            most: The page size for each replica, or 0 for the default.
         """

@@ -1,4 +1,4 @@
-"""The entries below hot: packed into blocks in memory or on disk, and found through the index.
+"""Keeps the entries of the warm and cold tiers, which are packed into compressed blocks.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
         \\--> leaving: blocks that warm does not take, until the disk has them
@@ -22,13 +22,16 @@ from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
-NO_BLOCK = 1 << 62
+NO_BLOCK = 1 << 62  # higher than any block's number
+MIN_WARM_BLOCKS = 16  # the number of uncompressed blocks that even a small tier has room for
+MIN_COLD_BLOCKS = 32
 
 
 class PackedEntries:
     """The entries in compressed blocks, in memory (warm tier) or on disk, and their index.
 
     Attributes:
+        leaving: The blocks that bypass the warm tier, until the disk has written them.
         unreleased: Records that were removed from the index, but whose entries are not yet marked
             as dead in their blocks.
         dropped_from: The lowest block dropped from memory since the index was last pruned.
@@ -37,17 +40,19 @@ class PackedEntries:
     def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
         self.packer = Packer()
         self.numbers = Numbers()
-        block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // 16)
-        self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, block_bytes))
-        block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
-        self.leaving = Blocks(self.packer, self.numbers, block_bytes)
+
+        # A small tier gets smaller blocks, so that it still has room for many of them.
+        warm_block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // MIN_WARM_BLOCKS)
+        self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, warm_block_bytes))
+        cold_block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // MIN_COLD_BLOCKS)
+        self.leaving = Blocks(self.packer, self.numbers, cold_block_bytes)
         self._log = log
         self.index = PackedIndex(self.numbers, hashes)
         self.unreleased: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
 
     def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
-        """Continue after the blocks of an earlier process, whose ``dead`` entries are yet to go."""
+        """Continue an earlier process's block numbers, and queue its dead entries for release."""
         self.numbers.skip_to(last_block)
         self.dropped_from = 1  # some blocks were left in memory
         self.unreleased += dead
@@ -59,20 +64,28 @@ class PackedEntries:
             The entry's tier (WARM, COLD or GONE), the block's serial on the disk (0 if it is in
             memory), and the block's unpacked size.
         """
-        number = address // MAX_ENTRIES
-        bit = 1 << address % MAX_ENTRIES
-        if block := self.warm.blocks.by_number.get(number):
-            return WARM if block.live & bit else GONE, 0, block.raw_bytes
-        if block := self.leaving.by_number.get(number):
-            return COLD if block.live & bit else GONE, 0, block.raw_bytes
+        block_number = address // MAX_ENTRIES
+        entry_bit = 1 << (address % MAX_ENTRIES)
+
+        block = self.warm.blocks.by_number.get(block_number)
+        if block:
+            tier_index = WARM if block.live & entry_bit else GONE
+            return tier_index, 0, block.raw_bytes
+
+        block = self.leaving.by_number.get(block_number)
+        if block:
+            tier_index = COLD if block.live & entry_bit else GONE
+            return tier_index, 0, block.raw_bytes
         log = self._log
-        position = log.position_of(number)
-        if position < 0 or not log.live[position] & bit:
+        position = log.position_of(block_number)
+        if position < 0 or not log.live[position] & entry_bit:
             return GONE, 0, 0
         return COLD, log.first + position, log.raw_kib[position] * 1024
 
     def is_dead(self, address: int) -> bool:
-        return self.locate(address)[0] == GONE
+        """Return whether the entry at this address has been removed, or its block evicted."""
+        tier_index, _, _ = self.locate(address)
+        return tier_index == GONE
 
     def add(
         self, record: Record, slot: int, expires: float, is_for_disk: bool = False
@@ -85,11 +98,13 @@ class PackedEntries:
         return None
 
     def forget(self, key: bytes, slot: int) -> None:
+        """Remove the key from the index, and mark its entry as dead in its block."""
         # This keeps invariant I2. A block cannot be changed, so its index entry must go:
         # 1. x = 1 is demoted into a block. Then x = 2 is written to hot.
         # 2. x = 2 expires, or is lost with hot.
         # 3. A read finds no x in hot. An index entry that had stayed would lead it to x = 1.
-        if address := self.index.remove(key, slot):
+        address = self.index.remove(key, slot)
+        if address:
             self.release(address)
 
     def forget_slots(self, slots: Iterable[int]) -> None:
@@ -99,34 +114,43 @@ class PackedEntries:
 
     def release(self, address: int) -> bool:
         """Mark the entry as dead in its block, and return whether it was alive."""
-        number = address // MAX_ENTRIES
+        block_number = address // MAX_ENTRIES
         for blocks in (self.warm.blocks, self.leaving):
-            if number in blocks.by_number:
+            if block_number in blocks.by_number:
                 return blocks.release(address)
-        position = self._log.position_of(number)
-        return position >= 0 and self._log.release(position, 1 << address % MAX_ENTRIES) > 0
+
+        position = self._log.position_of(block_number)
+        if position < 0:  # the block is not on the disk either
+            return False
+        entry_bit = 1 << (address % MAX_ENTRIES)
+        return self._log.release(position, entry_bit) > 0
 
     def mark(self, address: int) -> bool:
-        """Note a read of the entry; True if it was read before."""
-        number = address // MAX_ENTRIES
-        bit = 1 << address % MAX_ENTRIES
-        if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
-            before = block.mark(bit)
-        elif (position := self._log.position_of(number)) >= 0:
-            before = self._log.read[position]
-            self._log.read[position] = before | bit
+        """Record a read of the entry at this address, and return whether it was read before."""
+        block_number = address // MAX_ENTRIES
+        entry_bit = 1 << (address % MAX_ENTRIES)
+
+        block = self.warm.blocks.by_number.get(block_number) or self.leaving.by_number.get(
+            block_number
+        )
+        if block:
+            earlier_reads = block.mark(entry_bit)
         else:
-            return False
-        return before & bit != 0
+            position = self._log.position_of(block_number)
+            if position < 0:  # the block is not on the disk either
+                return False
+            earlier_reads = self._log.read[position]
+            self._log.read[position] = earlier_reads | entry_bit
+        return (earlier_reads & entry_bit) != 0
 
     def drop(self, blocks: Blocks, numbers: Iterable[int]) -> int:
         """Discard the in-memory blocks with these numbers, and return how many live entries go.
 
         Numbers that are not in the collection ``blocks`` are ignored.
         """
-        there = [number for number in numbers if number in blocks.by_number]
-        self.dropped_from = min([self.dropped_from, *there])
-        return sum([blocks.remove(number).live.bit_count() for number in there])
+        existing_numbers = [number for number in numbers if number in blocks.by_number]
+        self.dropped_from = min([self.dropped_from, *existing_numbers])
+        return sum([blocks.remove(number).live.bit_count() for number in existing_numbers])
 
     def take_dropped_from(self) -> int:
         """Return ``dropped_from`` and reset it, because the index is about to be pruned."""

@@ -1,7 +1,7 @@
 """Counts hits and misses by namespace, and samples the keys that are read.
 
-Reads of the cache's own keys (tags, leases) are not counted: each is part of a call
-that has been counted already, or is no lookup.
+Reads of the cache's own keys (tags, leases) are not counted, because each is either part of a call
+that has been counted already, or not a lookup at all.
 """
 
 from __future__ import annotations
@@ -24,12 +24,18 @@ DENSE_READS = 512  # in a window; after each so many, the mean gap between two s
 MAX_GAP = 64  # reads, on average
 MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
+# Park and Miller's pseudo-random generator, which chooses the gaps between samples.
+_RANDOM_MULTIPLIER = 48271
+_RANDOM_MODULUS = 2**31 - 1
 SAMPLED_READS = 512  # the size of the sample in `RecentReads`
 MAX_SLOW_READS = 8192  # from disks or replicas, that `RecentReads` remembers
-SHARE_EACH_S = 0.1  # between two times that recent reads are passed on
-SHARED_KEYS_A_S = 1000  # the most keys a second that are passed on
+SHARE_INTERVAL_S = 0.1  # between two times that recent reads are passed on
+MAX_SHARED_KEYS_PER_S = 1000  # the most keys a second that are passed on
 
-_Counts = list[int]  # hits, misses
+# Hot path: a namespace's counters are a plain list, with these two indexes.
+_Counts = list[int]
+_HITS = 0
+_MISSES = 1
 
 
 class ReadCounts(Job):
@@ -44,7 +50,7 @@ class ReadCounts(Job):
         self._other: _Counts = [0, 0]
         self._retired: dict[bytes, _Counts] = {}  # the oldest first
         self._totals: dict[bytes, int] = {}  # at the last search for quiet namespaces
-        self._look_at = 0.0
+        self._next_quiet_check_at = 0.0
         self._is_crowded = False
         self._keys: list[bytes] = []  # of the reads that are not counted yet
         self._sizes: list[int] = []
@@ -59,83 +65,108 @@ class ReadCounts(Job):
         self._keys += keys
         self._sizes += sizes
         if len(self._keys) >= MAX_GATHERED:
-            self._count_gathered()
+            self._count_buffered_reads()
 
-    def _count_gathered(self) -> None:
+    def _count_buffered_reads(self) -> None:
+        """Count the reads that `note` has buffered, and take samples of their keys."""
         keys, self._keys = self._keys, []
         sizes, self._sizes = self._sizes, []
         if not keys:
             return
+
         self._count_by_namespace(keys, sizes)
+
         if self.recent.room > 0:
+            # Hot path: this selects the keys that were not misses, without a loop in Python.
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
-        hot = self._hot
-        hot.skip -= len(keys)
-        if hot.skip < 0:
-            hot.sample(keys, sizes)
+
+        hot_keys = self._hot
+        hot_keys.skip -= len(keys)
+        if hot_keys.skip < 0:
+            hot_keys.sample(keys, sizes)
 
     def _count_by_namespace(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
-        first = min(keys)
-        prefix = first[: 1 + first[0]]
-        if max(keys).startswith(prefix):  # then so do all between them
-            counts = self._counts.get(prefix) or self._admit(prefix)
+        """Add a batch of reads to the hit and miss counters of their namespaces.
+
+        A key begins with its namespace, whose length is in the first byte.
+        """
+        # Hot path: if the lowest and the highest key share a namespace, all keys do.
+        lowest_key = min(keys)
+        prefix = lowest_key[: 1 + lowest_key[0]]
+        if max(keys).startswith(prefix):
+            counts = self._counts.get(prefix) or self._counters_for_new_namespace(prefix)
             misses = sizes.count(MISS)
-            counts[0] += len(keys) - misses - sizes.count(LEFT_OUT)
-            counts[1] += misses
+            counts[_HITS] += len(keys) - misses - sizes.count(LEFT_OUT)
+            counts[_MISSES] += misses
             return
+
         for key, size in zip(keys, sizes, strict=True):
             prefix = key[: 1 + key[0]]
-            counts = self._counts.get(prefix) or self._admit(prefix)
+            counts = self._counts.get(prefix) or self._counters_for_new_namespace(prefix)
             if size == MISS:
-                counts[1] += 1
+                counts[_MISSES] += 1
             elif size != LEFT_OUT:
-                counts[0] += 1
+                counts[_HITS] += 1
 
-    def _admit(self, prefix: bytes) -> _Counts:
+    def _counters_for_new_namespace(self, prefix: bytes) -> _Counts:
         """Return the [hits, misses] counters to use for a namespace that is not tracked yet.
 
-        It gets its own if there is room, and otherwise the shared ones. Reads of internal
-        namespaces go to counters that are thrown away.
+        The namespace gets counters of its own if there is room, and otherwise the shared ones.
+        Reads of internal namespaces go to counters that are thrown away.
         """
         if is_internal(prefix):
             return [0, 0]
         if len(self._counts) >= MAX_NAMESPACES:
             self._is_crowded = True
             return self._other
+
         counts = self._counts[prefix] = self._retired.pop(prefix, [0, 0])
         return counts
 
     def tick(self, now: float) -> None:
-        self._count_gathered()
+        """Count the buffered reads. Every QUIET_S, retire idle namespaces if counters are scarce."""
+        self._count_buffered_reads()
         self._hot.tick(now)
-        if now >= self._look_at:
+
+        if now >= self._next_quiet_check_at:
             if self._is_crowded:
-                self._retire_quiet()
+                self._retire_quiet_namespaces()
             self._totals = {prefix: sum(counts) for prefix, counts in self._counts.items()}
-            self._look_at = now + QUIET_S
+            self._next_quiet_check_at = now + QUIET_S
             self._is_crowded = False
 
-    def _retire_quiet(self) -> None:
-        for prefix, total in self._totals.items():
-            if sum(self._counts[prefix]) == total:
+    def _retire_quiet_namespaces(self) -> None:
+        """Set aside the counters of the namespaces that were not read since the last check."""
+        for prefix, total_at_last_check in self._totals.items():
+            if sum(self._counts[prefix]) == total_at_last_check:
                 self._retired[prefix] = self._counts.pop(prefix)
+
         for prefix in list(self._retired)[:-MAX_RETIRED]:
             del self._retired[prefix]
 
     def usages(self, now: float) -> tuple[Usage, ...]:
-        self._count_gathered()
-        hottest: dict[bytes | None, float] = {}
+        """Return each namespace's hits, misses and the read rate of its most frequently read key.
+
+        The last item, whose name is None, covers all namespaces without counters of their own.
+        """
+        self._count_buffered_reads()
+
+        # The rates come in descending order, so the first one for a namespace is its highest.
+        top_rates: dict[bytes | None, float] = {}
         for key, rate in self._hot.rates(now):
             prefix = key[: 1 + key[0]]
-            hottest.setdefault(namespace_of(key) if prefix in self._counts else None, rate)
-        named = [(namespace_of(prefix), counts) for prefix, counts in self._counts.items()]
+            namespace = namespace_of(key) if prefix in self._counts else None
+            top_rates.setdefault(namespace, rate)
+
+        named_counts = [(namespace_of(prefix), counts) for prefix, counts in self._counts.items()]
         return tuple(
-            Usage(name, hits=hits, misses=misses, hottest_per_s=hottest.get(name, 0.0))
-            for name, (hits, misses) in (*named, (None, self._other))
+            Usage(name, hits=hits, misses=misses, hottest_per_s=top_rates.get(name, 0.0))
+            for name, (hits, misses) in (*named_counts, (None, self._other))
         )
 
     def hot_keys(self, now: float) -> tuple[tuple[bytes, float], ...]:
-        self._count_gathered()
+        """Return the most frequently read keys, each with its estimated reads per second."""
+        self._count_buffered_reads()
         return tuple(self._hot.rates(now)[:MAX_REPORTED_KEYS])
 
 
@@ -152,11 +183,11 @@ class HotKeys:
     def __init__(self) -> None:
         self.skip = 0
         self._gap = 1
-        self._dice = 1
+        self._random_state = 1
         self._reads = 0  # in this window
         self._window = Counter[bytes]()
-        self._before = Counter[bytes]()
-        self._began: tuple[float, ...] = ()  # the window before, if any, and this one
+        self._previous_window = Counter[bytes]()
+        self._window_starts: tuple[float, ...] = ()  # the window before, if any, and this one
 
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
         """Sample keys from a batch of reads, to estimate how often each is read.
@@ -164,28 +195,36 @@ class HotKeys:
         The caller must already have subtracted the batch's length from the countdown ``skip``.
         """
         while self.skip < 0:
-            if sizes[self.skip] != LEFT_OUT and not is_internal(keys[self.skip]):
-                self._window[keys[self.skip]] += self._gap
+            key = keys[self.skip]  # a negative index, counted from the end of the batch
+            if sizes[self.skip] != LEFT_OUT and not is_internal(key):
+                self._window[key] += self._gap
             if len(self._window) > MAX_SAMPLED:
-                self._window = Counter(dict(self._window.most_common()[: MAX_SAMPLED // 2]))
+                most_read_half = self._window.most_common()[: MAX_SAMPLED // 2]
+                self._window = Counter(dict(most_read_half))
+
+            # Choose a random gap to the next sample. Gaps grow with the number of reads.
             self._reads += self._gap
-            self._dice = self._dice * 48271 % (2**31 - 1)  # Park and Miller's generator
-            mean = min(1 + self._reads // DENSE_READS, MAX_GAP)
-            self._gap = 1 + self._dice % (2 * mean - 1)
+            self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
+            mean_gap = min(1 + self._reads // DENSE_READS, MAX_GAP)
+            self._gap = 1 + self._random_state % (2 * mean_gap - 1)
             self.skip += self._gap
 
     def tick(self, now: float) -> None:
-        if not self._began or now >= self._began[-1] + WINDOW_S:
-            self._began = *self._began[-1:], now
-            self._before, self._window = self._window, Counter()
+        """Start a new sampling window every WINDOW_S, and keep the previous one."""
+        if not self._window_starts or now >= self._window_starts[-1] + WINDOW_S:
+            self._window_starts = *self._window_starts[-1:], now
+            self._previous_window, self._window = self._window, Counter()
             self.skip = 0
             self._gap = 1
             self._reads = 0
 
     def rates(self, now: float) -> list[tuple[bytes, float]]:
         """Return the sampled keys with their estimated reads per second, the most read first."""
-        seconds = max(now - min(self._began, default=now), 1.0)
-        return [(key, n / seconds) for key, n in (self._before + self._window).most_common()]
+        seconds = max(now - min(self._window_starts, default=now), 1.0)
+        return [
+            (key, reads / seconds)
+            for key, reads in (self._previous_window + self._window).most_common()
+        ]
 
 
 class RecentReads:
@@ -201,7 +240,7 @@ class RecentReads:
         self.room = SAMPLED_READS
         self._sampled: list[bytes] = []
         self._slow: list[bytes] = []
-        self._due = 0.0
+        self._next_pop_at = 0.0
 
     def sample(self, keys: Sequence[bytes]) -> None:
         self._sampled += keys[: self.room]
@@ -213,8 +252,9 @@ class RecentReads:
             self._slow.append(key)
 
     def is_due(self, now: float) -> bool:
-        has_any = bool(self._sampled or self._slow)
-        return (has_any and now >= self._due) or len(self._slow) >= SAMPLED_READS
+        """Return whether it is time to call `pop`."""
+        has_reads = bool(self._sampled or self._slow)
+        return (has_reads and now >= self._next_pop_at) or len(self._slow) >= SAMPLED_READS
 
     def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
         """Return each key's number of reads, and reset. Unless ``is_wanted``, return no keys."""
@@ -223,6 +263,9 @@ class RecentReads:
         del self._slow[:SAMPLED_READS]
         self._sampled = []
         self.room = SAMPLED_READS
-        counts = Counter(sampled) | Counter(slow) if is_wanted else Counter[bytes]()
-        self._due = now + max(SHARE_EACH_S, len(counts) / SHARED_KEYS_A_S)
+
+        counts = Counter[bytes]()
+        if is_wanted:
+            counts = Counter(sampled) | Counter(slow)  # the higher count of each key
+        self._next_pop_at = now + max(SHARE_INTERVAL_S, len(counts) / MAX_SHARED_KEYS_PER_S)
         return counts

@@ -32,13 +32,13 @@ from .entry_store import EntryStore, Found
 ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
 
-PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
-PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
+CELLS_PER_ENTRY = 2  # miss history cells per entry that the tiers hold
+PAGE_CELLS = 2**11  # allocated lazily: allocating all at once would stall a large node
 DUEL_KEYS = 1024  # in each miniature
 LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
-_AGAIN = 1
-_FINGERPRINT = 0xFFFE
-_ALL = 1 << 64
+_MISSED_AGAIN_BIT = 1
+_FINGERPRINT_MASK = 0xFFFE
+_DIGEST_COUNT = 1 << 64
 
 
 def pinned_for(key: bytes, flags: int, value: bytes) -> int:
@@ -52,6 +52,7 @@ def pinned_for(key: bytes, flags: int, value: bytes) -> int:
         if is_manifest(value, flags):
             return FOR_VALUES
         return FOR_WORK if is_claim(value, flags) else 0
+
     if key.startswith(TAGS_MARK, 1):
         return FOR_VALUES
     return FOR_WORK if key.startswith(LEASES) else 0
@@ -66,7 +67,7 @@ class Retention:
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
-        self._reread = Ghosts()  # keys on disk that were read again a short while ago
+        self._recently_reread = Ghosts()  # keys on disk that were read again a short while ago
         self.admission: AdmissionFilter | None = None
 
     @property
@@ -74,17 +75,23 @@ class Retention:
         return self.admission.history.size_bytes if self.admission else 0
 
     def tick(self) -> None:
+        """Turn the admission filter on for a full disk, and off once the disk has room again."""
         log = self._store.log
         budget = self._store.budget
-        is_open = self._store.is_disk_writable
-        if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_open:
+        is_disk_writable = self._store.is_disk_writable
+
+        if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_disk_writable:
             self.admission = None
         elif log.is_crowded and log.is_full:
+            # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
             room_bytes = budget.log_room + self._store.warm.capacity
-            entries = room_bytes * log.count // budget.live_log_bytes + 1
-            before = self.admission.entries if self.admission else 0
-            if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
-                self.admission = AdmissionFilter(entries)
+            entry_capacity = room_bytes * log.count // budget.live_log_bytes + 1
+            filter_capacity = self.admission.entries if self.admission else 0
+            is_size_right = (
+                filter_capacity / RESIZE_FACTOR < entry_capacity < filter_capacity * RESIZE_FACTOR
+            )
+            if not is_size_right:
+                self.admission = AdmissionFilter(entry_capacity)
 
     def note_miss(self, key: bytes) -> None:
         if self.admission is not None:
@@ -95,10 +102,13 @@ class Retention:
 
         Such entries can be on the disk after a restart, for example.
         """
-        if not (queue := pinned_for(key, found.flags, found.value)):
+        pin_queue = pinned_for(key, found.flags, found.value)
+        if not pin_queue:
             return False
+
+        # Such promotions may fill only half of the queue's share of the hot tier.
         hot = self._store.hot
-        return 2 * PINNED_SHARE * hot.policy.pinned_bytes(queue) < hot.capacity
+        return 2 * PINNED_SHARE * hot.policy.pinned_bytes(pin_queue) < hot.capacity
 
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
@@ -112,17 +122,26 @@ class Retention:
         """
         if found.tier_index == REMOTE:
             return True
-        was_read = self._store.mark(found.address)
+
+        was_read_before = self._store.mark(found.address)
         if self.belongs_in_hot(key, found):
             return True
         if self.admission is None:
-            return was_read
+            return was_read_before
+
+        # The disk is full.
         self.admission.note_read(key, is_miss=False)
-        if 0 < self._store.locate(found.address)[1] < self._store.log.clock_hand:
-            return True  # the hand has passed its block, which is about to be evicted
-        if not was_read or found.tier_index != COLD or self._reread.pop(key):
-            return was_read
-        self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
+        _, disk_serial, _ = self._store.locate(found.address)
+        if 0 < disk_serial < self._store.log.clock_hand:
+            return True  # the clock hand has passed its block, which is about to be evicted
+        if not was_read_before or found.tier_index != COLD:
+            return was_read_before
+
+        is_third_read = self._recently_reread.pop(key)
+        if is_third_read:
+            return True
+        entries_that_fit_in_hot = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
+        self._recently_reread.remember(key, entries_that_fit_in_hot)
         return False
 
 
@@ -133,32 +152,37 @@ class MissHistory:
     another key takes its place.
     """
 
-    __slots__ = ("_pages", "_places")
+    __slots__ = ("_pages", "_cell_count")
 
     def __init__(self, entries: int) -> None:
-        self._places = PLACES_AN_ENTRY * entries
+        self._cell_count = CELLS_PER_ENTRY * entries
         self._pages: dict[int, array[int]] = {}
 
     @property
     def size_bytes(self) -> int:
-        return 2 * min(self._places, len(self._pages) * PAGE_PLACES)
+        return 2 * min(self._cell_count, len(self._pages) * PAGE_CELLS)
 
     def note(self, digest: int) -> bool:
-        """Count a miss; True if the key was missed before."""
-        page, at, mark = self._place(digest)
-        is_again = page[at] & _FINGERPRINT == mark
-        page[at] = mark | _AGAIN if is_again else mark
-        return is_again
+        """Record a miss of the key with this hash, and return whether it was missed before."""
+        page, offset, fingerprint = self._locate(digest)
+        was_missed_before = (page[offset] & _FINGERPRINT_MASK) == fingerprint
+        page[offset] = (fingerprint | _MISSED_AGAIN_BIT) if was_missed_before else fingerprint
+        return was_missed_before
 
     def is_missed_once(self, digest: int) -> bool:
-        page, at, mark = self._place(digest)
-        return page[at] == mark
+        """Return whether the key with this hash is remembered as missed exactly once."""
+        page, offset, fingerprint = self._locate(digest)
+        return page[offset] == fingerprint
 
-    def _place(self, digest: int) -> tuple[array[int], int, int]:
-        number, at = divmod((digest >> 16) % self._places, PAGE_PLACES)
-        if number not in self._pages:
-            self._pages[number] = array("H", (0,)) * min(self._places, PAGE_PLACES)
-        return self._pages[number], at, digest & _FINGERPRINT or _FINGERPRINT
+    def _locate(self, digest: int) -> tuple[array[int], int, int]:
+        """Return the page and offset of the cell for a key's hash, and the key's fingerprint."""
+        page_number, offset = divmod((digest >> 16) % self._cell_count, PAGE_CELLS)
+        if page_number not in self._pages:
+            self._pages[page_number] = array("H", (0,)) * min(self._cell_count, PAGE_CELLS)
+
+        # A fingerprint is never 0, which stands for an empty cell.
+        fingerprint = (digest & _FINGERPRINT_MASK) or _FINGERPRINT_MASK
+        return self._pages[page_number], offset, fingerprint
 
 
 class Duel:
@@ -170,28 +194,36 @@ class Duel:
         lead: The selective cache's recent hits minus those of the plain cache.
     """
 
-    __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
+    __slots__ = ("_history", "_max_keys", "_plain", "_selective", "lead")
 
     def __init__(self, keys: int) -> None:
-        self._keys = keys
+        self._max_keys = keys
         self._plain: OrderedDict[int, None] = OrderedDict()
         self._selective: OrderedDict[int, None] = OrderedDict()
         self._history = MissHistory(keys)
         self.lead = 0
 
     def read(self, digest: int) -> None:
+        """Replay a read of the key with this hash in both caches, and update ``lead``."""
         plain = self._plain
         selective = self._selective
-        most = self._keys // LEAD_SHARE + 1
-        self.lead = max(-most, min(self.lead + (digest in selective) - (digest in plain), most))
-        self._use(plain, digest)
-        if digest in selective or self._history.note(digest) or len(selective) < self._keys:
-            self._use(selective, digest)
 
-    def _use(self, cache: OrderedDict[int, None], digest: int) -> None:
+        max_lead = self._max_keys // LEAD_SHARE + 1
+        if digest in selective and digest not in plain:
+            self.lead = min(self.lead + 1, max_lead)
+        elif digest in plain and digest not in selective:
+            self.lead = max(self.lead - 1, -max_lead)
+
+        self._touch(plain, digest)
+        # The selective cache takes a new key only on its second miss, or while it has room.
+        if digest in selective or self._history.note(digest) or len(selective) < self._max_keys:
+            self._touch(selective, digest)
+
+    def _touch(self, cache: OrderedDict[int, None], digest: int) -> None:
+        """Make a key the most recently used in a cache, and evict the oldest key if it is full."""
         cache[digest] = None
         cache.move_to_end(digest)
-        if len(cache) > self._keys:
+        if len(cache) > self._max_keys:
             cache.popitem(last=False)
 
 
@@ -209,7 +241,7 @@ class AdmissionFilter:
         self.entries = entries
         self.history = MissHistory(entries)
         self._duel = Duel(keys)
-        self._sampled_below = _ALL * keys // entries
+        self._sampled_below = _DIGEST_COUNT * keys // entries
 
     def note_read(self, key: bytes, *, is_miss: bool) -> None:
         """Record a read that the hot tier could not serve; ``is_miss`` if no other tier could."""

@@ -1,6 +1,7 @@
-"""Removes what can never be read again, in the background and a little at a time.
+"""Removes expired and deleted entries in the background, a little at a time.
 
-`ExpirySweep` removes what has expired or lost its slot, `Purge` what a prefix delete has hidden.
+`ExpirySweep` removes the entries that have expired or whose slot has left this node. `Purge`
+removes the entries that a prefix delete has hidden.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -15,6 +17,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import HOT
 from tiercluster.node.store.tables.key_hashes import namespace_of
+from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tiers.hot import tidy_crowded
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.selectors import prefix_of
@@ -25,9 +28,9 @@ from .packed import NO_BLOCK
 from .walk import END, Listing, Walk
 
 MIN_PAUSE_S = 0.005  # between two slots
-PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
+PAUSE_PER_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
-LATEST_S = 0.25  # a late tick catches up on no more than this
+MAX_CATCH_UP_S = 0.25  # a late tick catches up on no more than this
 ENTRIES_PER_S = 125_000  # of the index; about 2 % of the time
 LEAF_COST = 25  # looking at a leaf costs as much as scanning this many index entries
 REMOVAL_COST = 10  # and so does removing an index entry
@@ -48,24 +51,33 @@ class ExpirySweep(Job):
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._slot = -1
-        self._unswept = list[bytes]()
-        self._due = self._index_due = self._now = 0.0
+        self._unswept_keys = list[bytes]()
+        self._next_sweep_at = 0.0
+        self._next_prune_at = 0.0
+        self._now = 0.0  # the time of the latest tick
         self._tidy_at = 0.0
-        self._pruning = self._prune()
+        self._pruning = self._prune_index_forever()
         self.swept = 0
 
     def tick(self, now: float) -> None:
         """Remove expired entries from the next few sections of the hot tier and of the index."""
-        self._due = max(self._due, now - LATEST_S)
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_S
             tidy_crowded(self._store.directory.positions, self._store.hashes.hash_of, now)
-        while now >= self._due:
-            self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
-        self._index_due = max(self._index_due, now - LATEST_S)
-        while now >= self._index_due:
-            self._index_due += (self._release() or next(self._pruning)) / ENTRIES_PER_S
+
+        # Each step delays the next in proportion to its work.
+        self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
+        while now >= self._next_sweep_at:
+            checked_count = self.sweep_slot(now)
+            self._next_sweep_at += max(MIN_PAUSE_S, checked_count * PAUSE_PER_ENTRY_S)
+
+        self._next_prune_at = max(self._next_prune_at, now - MAX_CATCH_UP_S)
+        while now >= self._next_prune_at:
+            cost = self._release_discarded_leaf()
+            if not cost:
+                cost = next(self._pruning)
+            self._next_prune_at += cost / ENTRIES_PER_S
 
     def counters(self) -> Counters:
         return (("swept", self.swept),)
@@ -76,85 +88,117 @@ class ExpirySweep(Job):
         A large slot takes several calls.
         """
         store = self._store
-        if not self._unswept:
+        if not self._unswept_keys:
             self._slot = (self._slot + 1) % SLOTS
+            self._unswept_keys = list(store.directory.positions[self._slot])
+            if not self._unswept_keys:
+                return 0
+
         slot = self._slot
         positions = store.directory.positions[slot]
-        self._unswept = self._unswept or list(positions)
-        if not self._unswept:
-            return 0
-        keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
+        keys = self._unswept_keys[-SWEPT_KEYS:]
+        del self._unswept_keys[-SWEPT_KEYS:]
         generation = store.tier_health.generation(HOT)
-        current = store.current_positions(keys, [slot] * len(keys), now, generation)
-        for key, position in zip(keys, current, strict=True):
+        valid_positions = store.current_positions(keys, [slot] * len(keys), now, generation)
+        for key, position in zip(keys, valid_positions, strict=True):
             if not position and key in positions and store.clean(key, slot, now):
                 self.swept += 1
         return len(keys)
 
-    def _release(self) -> int:
+    def _release_discarded_leaf(self) -> int:
         """Free the space of some entries of discarded slots, by marking them as dead.
 
-        The result is the work done, in units of scanning one index record; 0 if there was none.
+        The result is the work done, in units of scanning one index entry; 0 if there was none.
         """
         packed = self._store.packed
         if not packed.unreleased:
             return 0
+
         leaf = packed.unreleased.popleft()
         for location in leaf.locations:
             packed.release(packed.index.address(location))
         return LEAF_COST + 2 * len(leaf.key_hashes)
 
-    def _prune(self) -> Iterator[int]:
-        """Remove expired and dead records from the index in an endless loop, a section at a time.
+    def _prune_index_forever(self) -> Iterator[int]:
+        """Remove expired and dead entries from the index in an endless loop, a leaf at a time.
 
-        The generator yields the cost of each step, so that the caller can pace it. Only sections
-        with an expired record are read, or all if blocks were dropped since the last round.
+        The generator yields the cost of each step, so that the caller can pace it. Only leaves with
+        an expired entry are read, or all leaves if blocks were dropped since the last round.
         """
-        packed = self._store.packed
         index = self._store.packed.index
-        oldest = 0
+        oldest_serial = 0
         while True:
             log = self._store.log
-            dropped_from = packed.take_dropped_from()
-            has_lost = dropped_from != NO_BLOCK or log.oldest != oldest
-            oldest = log.oldest
+            dropped_from = self._store.packed.take_dropped_from()
+            were_blocks_dropped = dropped_from != NO_BLOCK or log.oldest != oldest_serial
+            oldest_serial = log.oldest
+
+            # The index may change at every yield, so the loops run over copies.
             for slot in list(index.leaves):
-                for leaf in index.leaves.get(slot, [])[:]:
-                    before = self._store.expired_before(slot, self._now)
-                    cost = 0
-                    is_due = has_lost or leaf.earliest + index.shift_s <= before
-                    if is_due and leaf in index.leaves.get(slot, ()):
-                        end = min(dropped_from, packed.numbers.last + 1)
-                        sure = range(log.lowest or packed.warm.blocks.first, end)
-                        spares = slot in self._store.unchecked
-                        gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
-                        self.swept += sum(map(packed.release, gone))
-                        cost = len(leaf.key_hashes) + REMOVAL_COST * len(gone)
-                    yield LEAF_COST + cost
-            # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
-            yield from [ENTRIES_PER_S // REST_STEPS] * REST_STEPS
+                for leaf in list(index.leaves.get(slot, ())):
+                    expired_before = self._store.expired_before(slot, self._now)
+                    has_expired_entry = leaf.earliest + index.shift_s <= expired_before
+                    needs_pruning = were_blocks_dropped or has_expired_entry
+                    cost = LEAF_COST
+                    if needs_pruning and leaf in index.leaves.get(slot, ()):
+                        cost += self._prune_leaf(slot, leaf, expired_before, dropped_from)
+                    yield cost
+
+            # Rest for a second. Do so in steps, so that the caller can release discarded entries in
+            # between: the disk log cannot shrink until it has.
+            for _ in range(REST_STEPS):
+                yield ENTRIES_PER_S // REST_STEPS
+
+    def _prune_leaf(self, slot: int, leaf: Leaf, expired_before: float, dropped_from: int) -> int:
+        """Remove the expired and dead entries of one leaf of the index, and return the cost.
+
+        ``dropped_from`` is the number of the lowest block that was recently dropped from memory.
+        """
+        packed = self._store.packed
+        first_block = self._store.log.lowest or packed.warm.blocks.first
+        existing_blocks = range(first_block, min(dropped_from, packed.numbers.last + 1))
+
+        removed_addresses = packed.index.prune(
+            slot,
+            leaf,
+            expired_before,
+            existing_blocks,
+            is_dead=packed.is_dead,
+            spares_unchecked=slot in self._store.unchecked,
+        )
+        for address in removed_addresses:
+            was_alive = packed.release(address)
+            if was_alive:
+                self.swept += 1
+        return len(leaf.key_hashes) + REMOVAL_COST * len(removed_addresses)
 
 
-_Scope = tuple[bytes, int]  # a namespace, and the number of slots that a prefix in it spans
+class _Scope(NamedTuple):
+    """The tombstones with the same scope are purged by one walk."""
+
+    namespace: bytes
+    slot_count: int  # the number of slots that the tombstone's prefix spans
 
 
 @dataclass(slots=True)
-class _Job:
+class _PurgeTask:
+    """The progress of one walk that removes the entries hidden by some tombstones."""
+
     tombstones: list[Tombstone]
     slots: list[int]
-    position: int = 0
-    unread: set[int] = field(default_factory=set)  # slots
+    position: int = 0  # the scan position of the next page
+    unread: set[int] = field(default_factory=set)  # the slots with entries that could not be read
 
 
 class Purge(Job):
-    """Removes the entries that prefix deletes have hidden, and then the tombstones (marks).
+    """Removes the entries that prefix deletes have hidden, and then their tombstones.
 
-        mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
-                            ^-------- later, or when marks are scarce --'
+        tombstone --a walk of its namespace begins--> counted --nothing was left unread--> gone
+                            ^----- later, or when there are too many tombstones --'
 
-    One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
-    each. Marks of a single slot have walks of their own, or they would pile up behind a long one.
-
+    One walk serves all tombstones that its namespace had when it began. Namespaces take turns, a
+    page each. Tombstones of a single slot have walks of their own, or they would pile up behind a
+    long walk.
     Attributes:
         waiting: Callbacks that are called with the time after the next page.
     """
@@ -162,13 +206,13 @@ class Purge(Job):
     def __init__(self, store: EntryStore, walk: Walk) -> None:
         self._store = store
         self._walk = walk
-        self._jobs: dict[_Scope, _Job] = {}  # the next one first
+        self._tasks: dict[_Scope, _PurgeTask] = {}  # the next one first
         self._is_reading = False
         self.waiting: list[Callable[[float], None]] = []
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._jobs) and not (self._is_reading or self._store.is_loading)
+        return bool(self._tasks) and not (self._is_reading or self._store.is_loading)
 
     def is_ready(self, now: float) -> bool:
         return self.is_busy
@@ -176,126 +220,161 @@ class Purge(Job):
     def clear(
         self, selector: bytes, slots: Sequence[int], version: int, now: float, by: int = TRUSTED
     ) -> Tombstone:
-        """Delete the selected entries in these slots, up to this version, at once.
+        """Delete the selected entries in these slots, up to this version, and return the tombstone.
 
-        ``by`` is the application that has asked this node for the delete.
+        The tombstone hides the entries at once, and they are removed in the background. ``by`` is
+        the application that has asked this node for the delete.
         """
         index = self._store.packed.index
         ledger = self._store.ledger_index
         prefix = prefix_of(selector)
         key_hashes = self._store.hashes.hash_range_of(prefix)
-        is_whole = selector == namespace_of(prefix) and self._store.trusts_hashes
-        covered = bytearray(SLOTS)
-        cut = []
+
+        # A whole namespace is one range of hashes, which can be cut out of the indexes at once.
+        is_whole_namespace = selector == namespace_of(prefix) and self._store.trusts_hashes
+        covered_slots = bytearray(SLOTS)
+        cut_leaves = []
         for slot in slots:
-            covered[slot] = 1
-            if is_whole and slot in index.leaves:
-                cut += index.cut(slot, key_hashes)
-        ledger_cut = ledger.clear(selector, slots, is_whole) if ledger.is_used else []
-        tombstone = Tombstone(selector, covered, version, cut, ledger_cut, application=by)
+            covered_slots[slot] = 1
+            if is_whole_namespace and slot in index.leaves:
+                cut_leaves += index.cut(slot, key_hashes)
+        ledger_cut = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
+
+        tombstone = Tombstone(
+            selector, covered_slots, version, cut_leaves, ledger_cut, application=by
+        )
         self._store.clears.add(tombstone)
-        if repeated := set(self._store.clears.repeated_by(tombstone)):
-            self._store.clears.remove(repeated)
+        superseded = set(self._store.clears.repeated_by(tombstone))
+        if superseded:
+            self._store.clears.remove(superseded)
+
         self._store.note_cleared(selector, slots, version)
-        self._begin(now)
+        self._start_due_tasks(now)
         return tombstone
 
     @property
-    def _discards(self) -> bool:
-        """Whether marks are scarce, and the unreadable entries that keep them have other copies."""
+    def _should_discard_unreadable(self) -> bool:
+        """Whether tombstones are piling up, and unreadable entries have copies on other nodes."""
         return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
 
-    def _begin(self, now: float) -> None:
-        due: dict[_Scope, list[Tombstone]] = {}
-        discards = self._discards
+    def _start_due_tasks(self, now: float) -> None:
+        """Start a walk for the tombstones that are due, unless their scope already has one."""
+        due_by_scope: dict[_Scope, list[Tombstone]] = {}
+        are_all_due = self._should_discard_unreadable
         for tombstone in self._store.clears:
-            if tombstone.due <= now or discards:
-                scope = namespace_of(tombstone.prefix), len(slots_with(tombstone.prefix))
-                if scope not in self._jobs:
-                    due.setdefault(scope, []).append(tombstone)
-        for scope, tombstones in due.items():
-            covered = zip(*{bytes(tombstone.slots) for tombstone in tombstones}, strict=True)
-            self._jobs[scope] = _Job(tombstones, [s for s, of in enumerate(covered) if any(of)])
+            if tombstone.due <= now or are_all_due:
+                scope = _Scope(namespace_of(tombstone.prefix), len(slots_with(tombstone.prefix)))
+                if scope not in self._tasks:
+                    due_by_scope.setdefault(scope, []).append(tombstone)
+
+        for scope, tombstones in due_by_scope.items():
+            # Each mask has one byte for each slot. The walk covers the union of the masks.
+            slot_masks = {bytes(tombstone.slots) for tombstone in tombstones}
+            flags_by_slot = zip(*slot_masks, strict=True)
+            slots = [slot for slot, flags in enumerate(flags_by_slot) if any(flags)]
+            self._tasks[scope] = _PurgeTask(tombstones, slots)
 
     def tick(self, now: float) -> None:
         """Purge one page of entries in the next namespace."""
-        if not self._jobs:
-            self._begin(now)
+        if not self._tasks:
+            self._start_due_tasks(now)
         if self._store.is_loading:
-            self._notify(now)
+            self._notify_waiters(now)
         if not self.is_busy:
             return
-        scope = next(iter(self._jobs))
-        job = self._jobs[scope] = self._jobs.pop(scope)
-        if tombstone := next(
-            (tombstone for tombstone in job.tombstones if tombstone.cut or tombstone.ledger_cut),
-            None,
-        ):
-            tombstone.note_released(self._release(tombstone, now))
-            self._notify(now)
-            return
-        self._is_reading = True
-        prefix = job.tombstones[0].prefix if len(job.tombstones) == 1 else scope[0]
-        # With the copied rows, because a copy may leave hot while the page is read.
-        listing = Listing(prefix, job.slots, job.position, most=PURGED_KEYS, with_copied=True)
-        self._walk.read(listing, partial(self._remove, scope, listing), now)
 
-    def _release(self, tombstone: Tombstone, now: float) -> int:
+        # Take the first task and move it to the end, so that namespaces take turns.
+        scope = next(iter(self._tasks))
+        task = self._tasks.pop(scope)
+        self._tasks[scope] = task
+
+        # Entries that were cut out of the indexes need no read, so they are freed first.
+        for tombstone in task.tombstones:
+            if tombstone.cut or tombstone.ledger_cut:
+                tombstone.note_released(self._release_cut_entries(tombstone, now))
+                self._notify_waiters(now)
+                return
+
+        self._is_reading = True
+        prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.namespace
+        # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
+        listing = Listing(prefix, task.slots, task.position, most=PURGED_KEYS, with_copied=True)
+        self._walk.read(listing, partial(self._purge_page, scope, listing), now)
+
+    def _release_cut_entries(self, tombstone: Tombstone, now: float) -> int:
         """Free a batch of a deleted namespace's entries, and return how many were still live."""
         packed = self._store.packed
         index = self._store.packed.index
-        count = released = 0
-        while tombstone.ledger_cut and released < STEP_ENTRIES:
-            released += len(tombstone.ledger_cut[-1].leaf.key_hashes)
-            count += self._store.ledger_index.release(tombstone.ledger_cut.pop(), now)
-        while tombstone.cut and released < STEP_ENTRIES:
-            leaf = tombstone.cut.pop()
-            released += len(leaf.key_hashes)
-            for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
-                if packed.release(index.address(location)) and expires + index.shift_s > now:
-                    count += 1
-        return count
+        live_count = 0
+        released_count = 0
 
-    def _remove(self, scope: _Scope, listing: Listing, now: float) -> None:
+        while tombstone.ledger_cut and released_count < STEP_ENTRIES:
+            cut = tombstone.ledger_cut.pop()
+            released_count += len(cut.leaf.key_hashes)
+            live_count += self._store.ledger_index.release(cut, now)
+
+        while tombstone.cut and released_count < STEP_ENTRIES:
+            leaf = tombstone.cut.pop()
+            released_count += len(leaf.key_hashes)
+            for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
+                was_alive = packed.release(index.address(location))
+                if was_alive and expires + index.shift_s > now:
+                    live_count += 1
+        return live_count
+
+    def _purge_page(self, scope: _Scope, listing: Listing, now: float) -> None:
+        """Remove the entries on a page that tombstones hide, and advance the walk past the page."""
         store = self._store
-        job = self._jobs[scope]
+        task = self._tasks[scope]
+
         for slot, entry in listing.hot:
             if store.is_cleared(entry.key, slot, entry.version):
                 store.clean(entry.key, slot, now)
+
         for slot, address in listing.below:
             record = listing.fetched[address]
             if isinstance(record, Record):
-                tombstone = store.clears.hiding(record.key, slot, record.version)
-                if tombstone and store.is_at(record.key, slot, address):
-                    tombstone.note_removed(record.key)
-                    store.parts.note_deleted(record.key)
-                    store.packed.forget(record.key, slot)
-                    store.ledger_index.forget(record.key, slot)
-            elif record is OUT and self._discards:  # a dead disk must not stop prefix deletes
-                store.discard(slot, address)
+                self._remove_if_hidden(record, slot, address)
+            elif record is OUT and self._should_discard_unreadable:
+                store.discard(slot, address)  # a dead disk must not stop prefix deletes
             else:
-                job.unread.add(slot)
-        if listing.unloaded and self._discards:
+                task.unread.add(slot)
+
+        if listing.unloaded and self._should_discard_unreadable:
             store.give_up_unloaded(listing.unloaded)
         else:
-            job.unread.update(listing.unloaded)
-        job.position = listing.end
+            task.unread.update(listing.unloaded)
+
+        task.position = listing.end
         self._is_reading = False
         if listing.end == END:
-            del self._jobs[scope]
-            for tombstone in job.tombstones:
-                tombstone.end_scan(now + AGAIN_S)
-            store.clears.remove(
-                {
-                    tombstone
-                    for tombstone in job.tombstones
-                    if job.unread.isdisjoint(slots_with(tombstone.prefix))
-                }
-            )
-            self._begin(now)
-        self._notify(now)
+            self._finish_task(scope, now)
+        self._notify_waiters(now)
 
-    def _notify(self, now: float) -> None:
-        waiting, self.waiting = self.waiting, []
-        for then in waiting:
-            then(now)
+    def _remove_if_hidden(self, record: Record, slot: int, address: int) -> None:
+        """Remove an entry of a lower tier, if a tombstone hides it and it has not been replaced."""
+        store = self._store
+        tombstone = store.clears.hiding(record.key, slot, record.version)
+        if tombstone and store.is_at(record.key, slot, address):
+            tombstone.note_removed(record.key)
+            store.parts.note_deleted(record.key)
+            store.packed.forget(record.key, slot)
+            store.ledger_index.forget(record.key, slot)
+
+    def _finish_task(self, scope: _Scope, now: float) -> None:
+        """End a walk, and remove its tombstones. Those with unread entries are retried later."""
+        task = self._tasks.pop(scope)
+        finished_tombstones = set()
+        for tombstone in task.tombstones:
+            tombstone.end_scan(next_at=now + AGAIN_S)
+            if task.unread.isdisjoint(slots_with(tombstone.prefix)):
+                finished_tombstones.add(tombstone)
+
+        self._store.clears.remove(finished_tombstones)
+        self._start_due_tasks(now)
+
+    def _notify_waiters(self, now: float) -> None:
+        """Call each of the callbacks in ``callbacks``, once."""
+        callbacks, self.waiting = self.waiting, []
+        for callback in callbacks:
+            callback(now)

@@ -1,4 +1,4 @@
-"""Where entries go: to the best tier that takes them, down when it is full, up when read often.
+"""Decides which tier stores an entry, and moves entries down when a tier is full, or up when read.
 
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
@@ -64,7 +65,8 @@ INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
 CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
-# How far blocks may exceed warm while the disk is out: what may have been on its way to the disk.
+# How far the warm tier may overflow while the disk is out of service. This covers the blocks that
+# may have been on their way to the disk.
 LENT_WHILE_OUT_BYTES = 32 * 2**20
 MAX_WAIT_S = 1.0  # for a writer without a deadline
 
@@ -74,11 +76,18 @@ STEP_BLOCKS = 4096
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
 MAX_KEPT_SHARE = 0.8
-COMPACTED_BYTES = 64 * 2**20  # that the hand may pass in one step of a compaction
+COMPACTED_BYTES = 64 * 2**20  # that the clock hand may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
 
-_Wanted = list[tuple[int, int]]  # serial and ordinal
-_HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
+_Locations = list[tuple[int, int]]  # for each entry, its block's serial and its index in the block
+
+
+class _HeldWriter(NamedTuple):
+    """A write whose answer is delayed; see `Tiering.hold_writer`."""
+
+    answer_by: float
+    is_blocked: Callable[[], bool]
+    send_answer: Callable[[], None]
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -104,23 +113,31 @@ class Tiering(Job):
         self._queue_bytes = self.store.memory.disk_queue_bytes
         self.held_writers: list[_HeldWriter] = []
         self.retention = Retention(self.store)
-        self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
-        self.demoted = self.promoted = 0
+
+        # The index's memory: what is charged to each tier, and what fits in neither, in bytes.
+        self._index_in_hot = 0
+        self._index_in_warm = 0
+        self._index_excess_bytes = 0
+
+        self.demoted = 0
+        self.promoted = 0
         self.was_full = False
-        self.is_disk_silent = False  # then a writer that waits for it gains nothing
-        self._may_demote = MAX_DEMOTED
+        self.is_disk_silent = False  # if so, a writer gains nothing by waiting for the disk
+        self._demotions_left = MAX_DEMOTED
 
     def counters(self) -> Counters:
+        """Return the metrics of moves, evictions and the index, as pairs of a name and a value."""
         return (
             ("demoted", self.demoted),
             ("promoted", self.promoted),
             *self.store.left.items(),
             ("index_bytes", self._index_bytes),
-            ("index_excess_bytes", self._index_beyond),
+            ("index_excess_bytes", self._index_excess_bytes),
         )
 
     @property
     def _index_bytes(self) -> int:
+        """The memory taken by the indexes of all entries outside the hot tier."""
         store = self.store
         log_bytes = self._packed.index.size_bytes + store.log.table_bytes
         ranked_bytes = store.ledger_index.size_bytes + store.parts.size_bytes
@@ -133,26 +150,28 @@ class Tiering(Job):
         warm = self._packed.warm
         return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
 
-    def _charge_index(self) -> None:
+    def _charge_index_to_tiers(self) -> None:
+        """Charge the index's memory to the warm tier first, and the remainder to the hot tier."""
         hot = self.store.hot
-        left = max(0, self._index_bytes - FREE_INDEX_BYTES)
-        self._index_in_warm = min(left, int(self._packed.warm.capacity * INDEX_SHARE))
-        left -= self._index_in_warm
-        most_bytes = int(hot.capacity * INDEX_SHARE)
+        uncharged_bytes = max(0, self._index_bytes - FREE_INDEX_BYTES)
+        self._index_in_warm = min(uncharged_bytes, int(self._packed.warm.capacity * INDEX_SHARE))
+        uncharged_bytes -= self._index_in_warm
+
+        max_in_hot_bytes = int(hot.capacity * INDEX_SHARE)
         spare_bytes = min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
-        self._index_in_hot = min(left + spare_bytes, most_bytes)
-        self._index_beyond = max(left - most_bytes, 0)
+        self._index_in_hot = min(uncharged_bytes + spare_bytes, max_in_hot_bytes)
+        self._index_excess_bytes = max(uncharged_bytes - max_in_hot_bytes, 0)
 
     def spend(self, work_us: int) -> None:
         """Deduct a request's microseconds of work from this tick's budget for demoting entries.
 
         That budget limits how many entries are moved out of the hot tier before the next tick.
         """
-        self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
+        self._demotions_left = max(self._demotions_left - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
         self.is_disk_silent = self.cold_queue.is_silent(now)
-        self._may_demote = MAX_DEMOTED
+        self._demotions_left = MAX_DEMOTED
         self.rebalance(now)
 
     @property
@@ -165,14 +184,15 @@ class Tiering(Job):
     def rebalance(self, now: float) -> None:
         """Enforce the memory tiers' size limits, and answer the delayed writes that may go on."""
         self.retention.tick()
-        self._charge_index()
+        self._charge_index_to_tiers()
         self.make_room(now)
-        held, self.held_writers = self.held_writers, []
-        for until, is_blocked, then in held:
-            if now < until and is_blocked():
-                self.held_writers.append((until, is_blocked, then))
+
+        held_writers, self.held_writers = self.held_writers, []
+        for writer in held_writers:
+            if now < writer.answer_by and writer.is_blocked():
+                self.held_writers.append(writer)
             else:
-                then()
+                writer.send_answer()
 
     # --- new entries ------------------------------------------------------------------------------
 
@@ -184,8 +204,9 @@ class Tiering(Job):
         store = self.store
         if store.parts.unfinished:
             store.parts.note_entries(batch.keys, batch.flags, batch.values)
-        is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
-        return is_hot_well and store.put_hot(batch) is None
+
+        is_hot_healthy = HOT in self._tier_health.writable and not store.hot.faults.is_on
+        return is_hot_healthy and store.put_hot(batch) is None
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> TierIndex:
         """Store an entry in the fastest tier that takes it.
@@ -195,8 +216,9 @@ class Tiering(Job):
         """
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
+
         self.store.forget(record.key, slot)
-        tier_index = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+        tier_index = self._put_in_first_tier(record, slot, expires, now, (HOT, WARM, COLD))
         if self.store.accounts and tier_index in (WARM, COLD):
             self.store.accounts.charge((record.key,), (record.value,))
         return tier_index
@@ -209,14 +231,16 @@ class Tiering(Job):
             replicas alone will keep it.
         """
         store = self.store
-        size = len(record.value)
-        needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
-        if needs_disk and size > store.budget.largest:
+        value_bytes = len(record.value)
+        needs_disk = value_bytes > max(store.hot.largest, self._packed.warm.largest)
+        if needs_disk and value_bytes > store.budget.largest:
             self.store.forget(record.key, slot)
             return GONE
+
         tier_index = self.place(record, slot, expires, now)
         if tier_index != GONE or store.is_disk_writable:
             return tier_index
+
         if not self.sender.can_keep(slot, needs_disk):
             return GONE
         store.drop(slot, now)
@@ -225,9 +249,9 @@ class Tiering(Job):
     def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of another node's entry, and record a loss if no tier takes it."""
         if self.place(record, slot, expires, now) == GONE:
-            self._drop(record, slot, now)
+            self._record_dropped(record, slot, now)
 
-    def _drop(self, record: Record, slot: int, now: float) -> None:
+    def _record_dropped(self, record: Record, slot: int, now: float) -> None:
         """Record that no tier took an entry. It is backfilled later, unless it is too large."""
         if COLD in self._tier_health.writable and not self._fits_disk(record):
             self.store.drop_oversized(slot)
@@ -238,8 +262,10 @@ class Tiering(Job):
         """Return whether the disk takes the entry. An oversized one must not displace others."""
         log = self.store.log
         budget = self.store.budget
-        size = len(record.value)
-        return size <= budget.largest or log.has_room(self._packed.leaving.size_bytes + size)
+        value_bytes = len(record.value)
+        return value_bytes <= budget.largest or log.has_room(
+            self._packed.leaving.size_bytes + value_bytes
+        )
 
     # --- down -------------------------------------------------------------------------------------
 
@@ -253,62 +279,86 @@ class Tiering(Job):
         hot = store.hot
         admission = self.retention.admission
         policy = hot.policy
-        room = hot.capacity - self._index_in_hot
-        while policy.size_bytes > room and self._may_demote and (position := policy.victim()):
+
+        # Hot path: this runs after every write, so both steps are written out in one function.
+        # First, move entries out of the hot tier until it is within its limit.
+        hot_limit_bytes = hot.capacity - self._index_in_hot
+        while (
+            policy.size_bytes > hot_limit_bytes
+            and self._demotions_left
+            and (position := policy.victim())
+        ):
             victim = hot.entry(position)
-            self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
+            demotion_cost = 1 + len(victim.value) // DEMOTED_BYTES
+            self._demotions_left = max(self._demotions_left - demotion_cost, 0)
+
             slot = slot_of(victim.key)
-            queue = pinned_for(victim.key, victim.flags, victim.value)
-            if queue and position not in policy.pinned and store.is_visible(victim.key, slot, now):
-                policy.pin(position, queue)
+            pin_queue = pinned_for(victim.key, victim.flags, victim.value)
+            if (
+                pin_queue
+                and position not in policy.pinned
+                and store.is_visible(victim.key, slot, now)
+            ):
+                policy.pin(position, pin_queue)
             elif admission and policy.is_new(position) and not admission.admits(victim.key):
-                self._leave_out(victim, slot, now)
+                self._evict_or_demote(victim, slot, now)
             else:
                 self.demote(victim, slot, now)
-        excess = self._above(LEAVING_SHARE)
-        if excess <= 0 and not leaving.size_bytes:
+
+        # Second, move blocks from memory to the disk, and drop those that cannot wait any longer.
+        warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
+        if warm_excess_bytes <= 0 and not leaving.size_bytes:
             self.was_full = self.is_overfull
             return self.was_full
+
         if COLD in self._tier_health.writable:
-            self.block_writer.write(excess, now)
+            self.block_writer.write(warm_excess_bytes, now)
             self._drop_overflow(self._queue_bytes, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
             # replicas do not displace entries of which this node has the only copy.
-            self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
-            store.lose(None, "dropped", self._packed.drop(leaving, leaving.by_number))
+            allowed_bytes = LENT_WHILE_OUT_BYTES if store.count(COLD) else 0
+            self._drop_overflow(allowed_bytes, "dropped")
+            dropped_count = self._packed.drop(leaving, leaving.by_number)
+            store.lose(None, "dropped", dropped_count)
+
         self.was_full = self.is_full
         return self.was_full
 
     def evict(self, tier_index: TierIndex, now: float) -> None:
         """Shrink a memory tier whose size limit was lowered. The disk shrinks at its next write."""
         if tier_index != COLD:
-            self._charge_index()
+            self._charge_index_to_tiers()
             self.make_room(now)
         if tier_index == WARM:
             self._drop_overflow(0, "dropped")
 
-    def _above(self, share: int = 0) -> int:
+    def _warm_excess_bytes(self, share: int = 0) -> int:
         """Return the bytes by which the warm tier exceeds its limit; negative if it is below.
 
         A nonzero ``share`` first lowers the limit by 1 / ``share`` of the tier's capacity.
         """
         warm = self._packed.warm
-        spare = warm.capacity // share if share else 0
-        return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + spare
+        reserve_bytes = warm.capacity // share if share else 0
+        return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + reserve_bytes
 
     def _drop_overflow(self, allowed_bytes: int, reason: str) -> None:
+        """Drop the warm tier's oldest blocks until it is at most ``allowed_bytes`` over its limit.
+
+        Their live entries are counted as lost, under ``reason``.
+        """
         blocks = self._packed.warm.blocks
-        count = 0
-        while blocks.size_bytes and self._above() > allowed_bytes:
-            count += self._packed.drop(blocks, (blocks.first,))
-        self.store.lose(None, reason, count)
+        dropped_count = 0
+        while blocks.size_bytes and self._warm_excess_bytes() > allowed_bytes:
+            dropped_count += self._packed.drop(blocks, (blocks.first,))
+        self.store.lose(None, reason, dropped_count)
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
         store = self.store
         if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
-            return True
+            return True  # it was expired or invalid, so nothing is lost
+
         store.directory.remove(entry.key, slot)
         value = store.hot.read(entry)
         if isinstance(value, Failure):
@@ -316,23 +366,25 @@ class Tiering(Job):
         if isinstance(value, Failure) or self._tier_health.live[HOT] == NOT_LIVE:
             store.lose((slot,), "unreadable")
             return False
+
         is_moved = self.move(entry.record, slot, entry.expires, now)
         if is_moved:
             self.demoted += 1
         return is_moved
 
-    def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
+    def _evict_or_demote(self, entry: Entry, slot: int, now: float) -> None:
         """Evict a hot-tier entry that is not worth disk space, or demote it if it must be kept.
 
-        Only the owner sees reads, so only the owner evicts, and tells the replicas. It does not if
-        its own disk is short of space, which is no reason to take the entry from healthy replicas.
+        Only the owner sees reads, so only the owner evicts, and tells the replicas. An owner whose
+        disk is short of space demotes instead, so that healthy replicas do not lose the entry.
         """
         store = self.store
-        is_sick = self.sender.is_on and store.budget.is_short
-        may_leave = store.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
-        if not (may_leave and store.is_visible(entry.key, slot, now)):
+        is_disk_short = self.sender.is_on and store.budget.is_short
+        may_evict = store.owned[slot] and not (is_disk_short or entry.flags & PERSISTENT)
+        if not (may_evict and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
+
         self.store.directory.remove(entry.key, slot)
         self.store.left["not_admitted"] += 1
         if self.sender.is_on:
@@ -347,51 +399,63 @@ class Tiering(Job):
         to: Sequence[TierIndex] | None = None,
     ) -> bool:
         """Store an entry that has left its tier in a lower one. Return False if none takes it."""
-        is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
+        target_tiers = to or (WARM, COLD)
+        is_moved = self._put_in_first_tier(record, slot, expires, now, target_tiers) != GONE
         if not is_moved:
-            self._drop(record, slot, now)
+            self._record_dropped(record, slot, now)
         return is_moved
 
-    def _put_first(
-        self, record: Record, slot: int, expires: float, now: float, to: Sequence[TierIndex]
+    def _put_in_first_tier(
+        self,
+        record: Record,
+        slot: int,
+        expires: float,
+        now: float,
+        tier_indexes: Sequence[TierIndex],
     ) -> TierIndex:
-        """Store an absent key's entry in the first tier of ``to`` that takes it.
+        """Store an absent key's entry in the first tier of ``tier_indexes`` that takes it.
 
         Returns:
             That tier, or GONE.
         """
-        is_for_ledger = record.flags & PERSISTENT
-        for tier_index in to:
-            if is_for_ledger and tier_index != HOT:
+        should_try_ledger = record.flags & PERSISTENT
+        for tier_index in tier_indexes:
+            # A persistent entry that does not go to the hot tier is offered to the ledger, once.
+            if should_try_ledger and tier_index != HOT:
                 if self.store.ledger_index.keep(record, slot, expires, is_in_hot=False):
                     return COLD
-                is_for_ledger = False
-            if tier_index in self._tier_health.writable and self._put(
-                tier_index, record, slot, expires, now
-            ):
+                should_try_ledger = False
+
+            is_writable = tier_index in self._tier_health.writable
+            if is_writable and self._put_in_tier(tier_index, record, slot, expires, now):
                 return tier_index
         return GONE
 
-    def _put(
+    def _put_in_tier(
         self, tier_index: TierIndex, record: Record, slot: int, expires: float, now: float
     ) -> bool:
+        """Store an entry in the given tier, and return whether the tier took it."""
         if tier_index == COLD:
-            packed = self._packed
-            has_room = packed.leaving.size_bytes < self._queue_bytes
-            is_taken = has_room and self._fits_disk(record)
-            return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
-        failure = self._try(tier_index, record, slot, expires)
-        # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
-        while failure and (
-            self.recovery.failed(tier_index, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
-        ):
-            if not (failure := self._try(tier_index, record, slot, expires)):
-                self.recovery.succeeded(tier_index, is_write=True, now=now)
-        return failure is None
+            is_queue_full = self._packed.leaving.size_bytes >= self._queue_bytes
+            if is_queue_full or not self._fits_disk(record):
+                return False
+            return self._packed.add(record, slot, expires, is_for_disk=True) is None
 
-    def _try(
+        # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
+        failure = self._try_memory_tier(tier_index, record, slot, expires)
+        while failure is not None:
+            strategy = self.recovery.failed(tier_index, failure, now, MEMORY_WRITE)
+            if strategy is not Strategy.REALLOCATE:
+                return False
+            failure = self._try_memory_tier(tier_index, record, slot, expires)
+            if failure is None:
+                self.recovery.succeeded(tier_index, is_write=True, now=now)
+        return True
+
+    def _try_memory_tier(
         self, tier_index: TierIndex, record: Record, slot: int, expires: float
     ) -> Failure | None:
+        """Try once to store an entry in the hot or warm tier. Return the failure, if any."""
         if tier_index == HOT:
             return self.store.put_hot(Batch.of(record, slot, expires))
         return self._packed.add(record, slot, expires)
@@ -406,15 +470,17 @@ class Tiering(Job):
         The callback ``then`` is called once ``is_blocked`` returns False, but at the latest halfway
         to the deadline, or after MAX_WAIT_S if the deadline is 0.
         """
-        until = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
-        self.held_writers.append((until, is_blocked, then))
+        answer_by = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
+        self.held_writers.append(_HeldWriter(answer_by, is_blocked, then))
 
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
         leaving_bytes = self._packed.leaving.size_bytes
-        is_above = leaving_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
-        return (is_above and COLD in self._tier_health.writable) or self.is_overfull
+        is_waiting_for_disk = (
+            leaving_bytes > FULL_LEAVING_BYTES or self._warm_excess_bytes(FULL_SHARE) > 0
+        )
+        return (is_waiting_for_disk and COLD in self._tier_health.writable) or self.is_overfull
 
     @property
     def is_overfull(self) -> bool:
@@ -422,61 +488,79 @@ class Tiering(Job):
 
         Demotions are limited per tick, because one large value may displace thousands of entries.
         """
-        return not self._may_demote and self.store.hot.size_bytes > self.room_bytes[HOT]
+        return not self._demotions_left and self.store.hot.size_bytes > self.room_bytes[HOT]
 
     @property
     def pressure(self) -> int:
         """The back-pressure flags (`Pressure`) for the work that this node cannot keep up with."""
-        writable = self._tier_health.writable
-        leaving = self._packed.leaving.size_bytes
         flags = 0
         if self.store.clears.weight >= 2 * MAX_TOMBSTONES:
-            flags |= Pressure.MARKS
-        waiting = self.store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
+            flags |= Pressure.MARKS  # too many prefix deletes are unfinished
+
+        backlog_bytes = 0  # in memory, waiting to move down a tier
+        if self.is_overfull:
+            backlog_bytes = self.store.hot.size_bytes - self.room_bytes[HOT]
         ledger = self.store.ledger_index
-        is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
-        if waiting > 0 or is_lagging:
+        is_ledger_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
+        if backlog_bytes > 0 or is_ledger_lagging:
             flags |= Pressure.BUSY
-        if COLD not in writable:
-            flags |= 0 if self._takes_backfills_without_disk else Pressure.NO_ROOM
-        elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
-            is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
-            if is_busy or 4 * leaving > FULL_LEAVING_BYTES:
-                flags |= Pressure.BUSY
-            waiting += max(0, self._above()) + leaving
-        if waiting <= self._queue_bytes // 8:
-            return flags
-        if waiting > self._queue_bytes // 2:
+
+        if COLD in self._tier_health.writable:
+            warm_excess_bytes = self._warm_excess_bytes(LEAVING_SHARE)
+            queued_bytes = self._packed.leaving.size_bytes
+            if warm_excess_bytes > 0 or queued_bytes:
+                # The node is busy once either buffer before the disk is a quarter full.
+                warm_buffer_bytes = self._packed.warm.capacity // LEAVING_SHARE
+                if (
+                    4 * warm_excess_bytes > warm_buffer_bytes
+                    or 4 * queued_bytes > FULL_LEAVING_BYTES
+                ):
+                    flags |= Pressure.BUSY
+                backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
+        elif not self._takes_backfills_without_disk:
+            flags |= Pressure.NO_ROOM
+
+        # A growing backlog first delays writes (BEHIND), and then refuses them (FULL).
+        if backlog_bytes > self._queue_bytes // 8 and not self.is_disk_silent:
+            flags |= Pressure.BEHIND
+        if backlog_bytes > self._queue_bytes // 2:
             flags |= Pressure.FULL
-        return flags if self.is_disk_silent else flags | Pressure.BEHIND
+        return flags
 
     @property
     def _takes_backfills_without_disk(self) -> bool:
         """Whether to fetch missing entries from other nodes although the disk takes no writes."""
         store = self.store
         health = self._tier_health
-        # A disk that is out with its entries either returns or gets stand-ins. Meanwhile:
+        # A failed disk that has entries either returns, or other nodes stand in for it. Until then,
+        # a backfill would be wasted:
         # 1. A backfill brings x, which replaces the row of x on the disk.
         # 2. Memory drops x. When the disk returns, x has to be sent once more.
         if health.are_copies_kept and health.live[COLD] == NOT_LIVE and store.count(COLD):
             return False
-        # Nobody waits for an unplaced node, so it does not ask again for what it has had to drop.
-        return self._has_room() and not (health.is_unplaced and store.completeness.postponed)
 
-    def _has_room(self, size_bytes: int = 0) -> bool:
+        # Nobody waits for an unplaced node (one whose disk does not count as a copy), so it does
+        # not ask again for entries that it has had to drop.
+        has_dropped_while_unplaced = health.is_unplaced and store.completeness.postponed
+        return self._has_memory_room() and not has_dropped_while_unplaced
+
+    def _has_memory_room(self, size_bytes: int = 0) -> bool:
         """Return whether a memory tier is under half full, and so can take a copied entry.
 
         The other half is reserved for clients' writes, and for copies that are already in transit.
         """
         writable = self._tier_health.writable
         warm = self._packed.warm
-        in_hot = HOT in writable and 2 * self.store.hot.size_bytes < self.room_bytes[HOT]
-        return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
+        if HOT in writable and 2 * self.store.hot.size_bytes < self.room_bytes[HOT]:
+            return True
+
+        is_warm_under_half_full = self._warm_excess_bytes(share=2) < 0
+        return WARM in writable and is_warm_under_half_full and size_bytes <= warm.largest
 
     # --- up ---------------------------------------------------------------------------------------
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
+        """Move an entry up to the hot tier, if it fits and there is room for what it displaces."""
         if not self.is_full:
             self._move_up(key, slot, found, now)
 
@@ -484,25 +568,31 @@ class Tiering(Job):
         """Protect an entry from eviction in the hot tier while a client recomputes its value."""
         store = self.store
         if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
-            return
+            return  # too large to pin
+
         if found.tier_index != HOT:
             self._move_up(key, slot, found, now)
-        if position := store.directory.positions[slot].get(key):
+        position = store.directory.positions[slot].get(key)
+        if position:
             store.hot.policy.pin(position, FOR_WORK)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Move an entry to the hot tier, unless it does not fit or a valid one is already there."""
         store = self.store
         hot = self.store.hot
         writable = self._tier_health.writable
-        has_room = COLD in writable or self._has_room(hot.largest)
-        if HOT not in writable or len(found.value) > hot.largest or not has_room:
+        has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
+        if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
             return
         if key in store.directory.positions[slot] and not store.clean(key, slot, now):
             return
+
         batch = Batch.of(found.record(key), slot, found.expires)
-        if failure := store.put_hot(batch, is_promotion=True):
+        failure = store.put_hot(batch, is_promotion=True)
+        if failure:
             self.recovery.failed(HOT, failure, now, MEMORY_WRITE)
             return
+
         self.promoted += 1
         self.make_room(now)
 
@@ -533,11 +623,15 @@ class SecondChance(Job):
         self._tiering = tiering
         self._queue = queue
         self._writer = writer
-        self.is_reading = self.is_stopped = False
-        self._credit = 0.0
-        self._credited = 0
+        self.is_reading = False
+        self.is_stopped = False
+        self._credit = 0.0  # how many more entries a crowded disk may rewrite
+        self._written_when_credited = (
+            0  # the writer's count of entries when the credit was last raised
+        )
         self._compacts_until = 0
-        self.kept = self.compacted = 0
+        self.kept = 0
+        self.compacted = 0
 
     @property
     def is_busy(self) -> bool:
@@ -546,7 +640,7 @@ class SecondChance(Job):
     def compact(self, until: int) -> None:
         """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
 
-        This covers the blocks with sequence numbers below ``until``. With 0, it stops.
+        This covers the blocks with serials below ``until``. With 0, it stops.
         """
         self._compacts_until = until
         if until and not self.is_reading:
@@ -573,91 +667,136 @@ class SecondChance(Job):
         return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
-        log = self._log
-        budget = self._budget
-        is_calm = not (self._writer.is_busy or self.is_reading or self._store.packed.unreleased)
-        budget.borrow()
-        if budget.is_in_debt and is_calm and log.due_bytes <= 0:
-            budget.repay()
-        if budget.excess_bytes > 0 and not self._store.is_sealed:
-            self._writer.give_way(now)
-        if is_calm and budget.is_shared and not self._store.is_sealed:
-            self._writer.make_way_for_files(now)
+        """Start reading the next entries that should be rewritten before the disk evicts them."""
+        self._adjust_disk_space(now)
         if self._due_bytes <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
-        written = self._writer.written - self._credited
-        self._credited = self._writer.written
-        self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
-        if log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+
+        # Every entry that is written earns credit for rewrites, which a crowded disk must ration.
+        newly_written = self._writer.written - self._written_when_credited
+        self._written_when_credited = self._writer.written
+        self._credit = min(self._credit + MAX_KEPT_SHARE * newly_written, MAX_CREDIT)
+        if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
-        wanted, end, size_bytes = self._due()
-        if not wanted:
-            log.pass_to(end)
+
+        locations, end_serial, size_bytes = self._choose_entries()
+        if not locations:
+            self._log.pass_to(end_serial)
             return
-        deliver = partial(self._arrived, wanted, end)
-        serials, ordinals = zip(*wanted, strict=True)
+
+        serials, ordinals = zip(*locations, strict=True)
+        on_read = partial(self._repack_read_entries, locations, end_serial)
         self.is_reading = self._queue.read(
-            serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes
+            serials, ordinals, on_read, now, until=now + TIMEOUT_S, size_bytes=size_bytes
         )
 
-    def _due(self) -> tuple[_Wanted, int, int]:
+    def _adjust_disk_space(self, now: float) -> None:
+        """Update the disk's temporary extra capacity, and shrink the log if its space is needed."""
+        budget = self._budget
+        is_idle = not (self._writer.is_busy or self.is_reading or self._store.packed.unreleased)
+
+        budget.borrow()
+        if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
+            budget.repay()
+
+        if self._store.is_sealed:
+            return
+        if budget.excess_bytes > 0:
+            self._writer.give_way(now)
+        if is_idle and budget.is_shared:
+            self._writer.make_way_for_files(now)
+
+    def _choose_entries(self) -> tuple[_Locations, int, int]:
         """Choose the entries to save from eviction in the next blocks of the disk log.
 
         The result has the entries' locations, the serial number of the block at which to continue,
         and the unpacked size of the blocks that must be read.
         """
         log = self._log
-        wanted = _Wanted()
+        locations = _Locations()
         size_bytes = 0
         serial = log.clock_hand
-        left = self._due_bytes
+        unscanned_bytes = self._due_bytes
         is_crowded = log.is_crowded
-        end = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
-        while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
+        end_serial = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
+
+        while (
+            serial < end_serial
+            and unscanned_bytes > 0
+            and len(locations) < STEP_ENTRIES
+            and size_bytes < BATCH_BYTES
+        ):
             position = serial - log.first
-            if bits := log.live[position] & (log.read[position] if is_crowded else -1):
-                wanted += [(serial, at) for at in range(bits.bit_length()) if bits >> at & 1]
+            entry_bits = log.live[position]
+            if is_crowded:  # then only the entries that have been read are saved
+                entry_bits &= log.read[position]
+            if entry_bits:
+                ordinals = [
+                    ordinal
+                    for ordinal in range(entry_bits.bit_length())
+                    if (entry_bits >> ordinal) & 1
+                ]
+                locations += [(serial, ordinal) for ordinal in ordinals]
                 size_bytes += log.raw_kib[position] * 1024
             serial += 1
-            left -= log.stored[position]
-        return wanted, serial, size_bytes
+            unscanned_bytes -= log.stored[position]
+        return locations, serial, size_bytes
 
-    def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:
+    def _repack_read_entries(
+        self, locations: _Locations, end_serial: int, excerpts: Excerpts | Failure, now: float
+    ) -> None:
+        """Rewrite the entries that the disk has returned, and advance the clock hand past them."""
         store = self._store
         log = self._log
         self.is_reading = False
-        if isinstance(read, Failure) or not store.is_disk_writable:
+        if isinstance(excerpts, Failure) or not store.is_disk_writable:
             return
+
         is_crowded = log.is_crowded
-        for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):
-            # 1. The hand reaches the block of x = 1, and the block is read.
+        for (serial, ordinal), record in zip(locations, map(record_of, excerpts), strict=True):
+            # 1. The clock hand reaches the block of x = 1, and the block is read.
             # 2. Meanwhile a client deletes x, or writes x = 2. That clears the entry's live bit.
             # 3. The block arrives. Repacked regardless, x = 1 would be found again. So the bit is
-            #    checked here, and the index in `_keep`.
-            if serial >= log.oldest and log.live[serial - log.first] >> ordinal & 1:
-                if record is None:
-                    store.lose(None, "unreadable")
-                else:
-                    self._keep(record, serial, ordinal, is_crowded, now)
-                log.release(serial - log.first, 1 << ordinal)
-        log.pass_to(end)
+            #    checked here, and the index in `_repack`.
+            entry_bit = 1 << ordinal
+            is_alive = serial >= log.oldest and log.live[serial - log.first] & entry_bit
+            if not is_alive:
+                continue
+
+            if record is None:
+                store.lose(None, "unreadable")
+            else:
+                self._repack(record, serial, ordinal, is_crowded, now)
+            log.release(serial - log.first, entry_bit)
+
+        log.pass_to(end_serial)
         self._tiering.make_room(now)
 
-    def _keep(
+    def _repack(
         self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
     ) -> None:
+        """Store an entry from an old disk block again, if it is still the key's current entry.
+
+        The entry was read from position ``ordinal`` of the block ``serial``. On a crowded disk it
+        goes back to the warm tier and uses up credit. Otherwise it goes straight to the end of the
+        disk log.
+        """
         store = self._store
         slot = slot_of(record.key)
         address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
-        if store.packed.locate(address)[1] != serial or address % MAX_ENTRIES != ordinal:
+        _, current_serial, _ = store.packed.locate(address)
+        if current_serial != serial or address % MAX_ENTRIES != ordinal:
             return
+
         store.packed.forget(record.key, slot)
         is_expired = expires <= store.expired_before(slot, now)
         if is_expired or store.is_cleared(record.key, slot, record.version):
             return
-        self._tiering.move(record, slot, expires, now, None if is_crowded else (COLD,))
+
         if is_crowded:
+            self._tiering.move(record, slot, expires, now)
             self.kept += 1
             self._credit -= 1
         else:
+            self._tiering.move(record, slot, expires, now, to=(COLD,))
             self.compacted += 1

@@ -1,8 +1,9 @@
-"""The handlers of data requests (GET, STORE, DELETE and so on), which are called verbs.
+"""Executes the data requests of clients (GET, STORE, DELETE and so on) on this node's entries.
 
-A verb returns its answer, or None if it must wait for a disk or a replica; then it puts the answer
-into the outbox later. Its caller (`shard/requests.py`) has checked lease, ownership, deadline and
-retries, and holds the answer back until the replicas have the change.
+The handlers are called verbs. A verb returns its answer, or None if it must wait for a disk or a
+replica; then it puts the answer into the outbox later. Its caller (`shard/requests.py`) has checked
+lease, ownership, deadline and retries, and holds the answer back until the replicas have the
+change.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ from .walk import END, PAGE, Listing, Walk
 
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
-ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
+KEYS_PER_ROOM_CHECK = 128  # keys of one STORE between two checks of the tiers' limits
 STORED_US = 15  # the estimated work for each key
 MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
@@ -94,8 +95,8 @@ _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
 _SET = int(Mode.SET)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
-_NOTHING = Found(0, 0, NEVER, b"", HOT)
-_UNREAD = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
+_NO_ENTRY = Found(0, 0, NEVER, b"", HOT)
+_UNREADABLE = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
 _ABSENT = OK, Counter(found=False, integer=True, value=0, version=0), b""
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
@@ -107,7 +108,7 @@ _MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of it
 _MANY_TOMBSTONES = Status.RETRY, Refusal("too many deletes wait for a disk or an absent node"), b""
 
 Change = Callable[[list[Found | None], float], Answer | None]
-Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
+BuildAnswer = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -137,7 +138,11 @@ class Verbs:
         self._answer_bytes = self.store.memory.one_answer_bytes(MAX_READ_BYTES)
         self._counting: dict[int, Tombstone] = {}  # the newest tombstones, by version
         self.hits = [0, 0, 0, 0]
-        self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
+        self.misses = 0
+        self._cold_bytes = 0
+        self._stored = 0
+        self._not_stored = 0
+        self._deleted = 0
 
     def handle(
         self, request: Request, slots: Sequence[int], origin: Origin, now: float
@@ -145,7 +150,7 @@ class Verbs:
         """Execute any data request except a GET, which goes to `get`.
 
         Args:
-            request: A request that has passed the gate.
+            request: A request that has passed the admission checks.
             slots: The slots of its keys.
             origin: Where a late answer goes.
             now: The monotonic time.
@@ -154,8 +159,10 @@ class Verbs:
             The answer, or None if it will be put into the outbox later.
         """
         args = request.fields
-        if type(args) is Store:  # it comes first, as a class pattern is slow
+        # Hot path: STORE is tested first and by its type, because a class pattern is slow.
+        if type(args) is Store:
             return self.store_values(args, slots, request.body, origin, now)
+
         match args:
             case Delete():
                 return self.delete(args, slots, origin, now)
@@ -177,6 +184,7 @@ class Verbs:
                 return Status.BAD_REQUEST, Refusal(f"{request.kind.name} is not a verb"), b""
 
     def counters(self) -> tuple[tuple[str, int], ...]:
+        """Return the request metrics, as pairs of a name and a value."""
         return (
             ("remote_hits", self.hits[REMOTE]),
             ("misses", self.misses),
@@ -189,88 +197,116 @@ class Verbs:
     # --- GET, PEEK, INSPECT -----------------------------------------------------------------------
 
     def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
-        """Answer a GET. Most reads end in hot; the remaining keys are looked up in all tiers."""
-        count = len(slots)
-        if args.meta:
-            sizes = [MISS] * count
-            flags = [0] * count
-            values = [b""] * count
+        """Answer a GET from the hot tier if possible, and otherwise look in all tiers.
+
+        Returns:
+            The answer, or None if it will be put into the outbox later.
+        """
+        key_count = len(slots)
+        if args.meta:  # the quick read of the hot tier returns no metadata
+            sizes = [MISS] * key_count
+            flags = [0] * key_count
+            values = [b""] * key_count
         else:
             sizes, flags, values = self.store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
-            self.hits[HOT] += count - misses
+            self.hits[HOT] += key_count - misses
+
+            # Hot path: if the hot tier has settled every key, answer at once.
             encodings = bytes(flags).translate(TO_ENCODINGS)
-            has_files = ENVELOPE in encodings and any(map(is_manifest, values, flags))
-            is_whole = not has_files and (not misses or self.store.is_all_in_hot)
-            # A miss counts as -1 in the sum.
-            if is_whole and sum(sizes) + misses <= self._answer_bytes:
+            has_large_values = ENVELOPE in encodings and any(map(is_manifest, values, flags))
+            is_complete = not has_large_values and (not misses or self.store.is_all_in_hot)
+            # The size of a miss is -1, so adding the misses gives the total size of the values.
+            if is_complete and sum(sizes) + misses <= self._answer_bytes:
                 self.misses += misses
                 self.read_counts.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
-        return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
-    def _gather(
+        return self._look_up_remaining_keys(
+            Gathering(args.meta, sizes, flags, values), args, slots, origin, now
+        )
+
+    def _look_up_remaining_keys(
         self, gathering: Gathering, args: Get, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Look up the keys of a GET that hot did not have, and then answer the whole request.
+        """Look up the keys of a GET that the hot tier did not have, then answer the whole request.
 
         A key is left out if it cannot be read within half of the request's time, or, with
         ``at_once``, if reading it needs any wait.
         """
-        holes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
-        wanted = [(args.keys[index], slots[index]) for index in holes]
+        missed_indexes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
+        missed_keys = [(args.keys[index], slots[index]) for index in missed_indexes]
 
-        def answer(found: list[Outcome], now: float) -> Answer:
-            if not args.at_once and found.count(LATER) == len(slots) > 0:
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            is_nothing_readable = outcomes.count(LATER) == len(slots) > 0
+            if is_nothing_readable and not args.at_once:
                 return NOT_NOW
+
             max_promoted = self.tiering.promoted + MAX_PROMOTED
-            for index, (key, slot), outcome in zip(holes, wanted, found, strict=True):
+            for index, (key, slot), outcome in zip(
+                missed_indexes, missed_keys, outcomes, strict=True
+            ):
                 if outcome is LATER:
                     gathering.sizes[index] = LEFT_OUT
                     continue
                 if isinstance(outcome, Found):
                     gathering.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
+
             if args.inline_bytes:
                 origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
-            # The manifests that files are to replace must stay in the answer.
+            # The manifests that will be replaced by their large values must stay in the answer.
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
-            answered = gathering.answer(now, max_bytes)  # which may leave out more
+            reply = gathering.answer(now, max_bytes)  # which may leave out more
+
             if self.store.parts.changes and self.store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
             self.read_counts.note(args.keys, gathering.sizes)
-            return answered
+            return reply
 
-        until = (now + until_of(origin, now)) / 2
+        until = (now + until_of(origin, now)) / 2  # halfway to the deadline
         rounds = 0 if args.at_once else MAX_ROUNDS
-        query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes)
+        query = Query(
+            missed_keys, answer, origin, until, rounds=rounds, max_bytes=self._answer_bytes
+        )
         return self.lookup.run(query, now)
 
-    def _count_evicted_files(self, answered: Gathering, args: Get) -> None:
-        """Count a manifest as a miss if its first part, which belongs on this disk, is gone.
+    def _count_evicted_files(self, gathering: Gathering, args: Get) -> None:
+        """Turn hits on large values that this disk has evicted into misses.
 
-        Its reader then asks again for the manifest alone, which is not counted.
+        The entry of a large value is only a manifest, which lists its parts. The first part belongs
+        on this disk. If that part is gone, the client asks again for the manifest alone, and that
+        second request is not counted.
         """
-        for index, manifest in enumerate(map(manifest_in, answered.values, answered.flags)):
+        for index, manifest in enumerate(map(manifest_in, gathering.values, gathering.flags)):
             if manifest is None or manifest.id in self.store.parts.values:
                 continue
-            answered.sizes[index] = MISS if args.inline_bytes else LEFT_OUT
+
             if args.inline_bytes:
+                gathering.sizes[index] = MISS
                 self.misses += 1
+            else:
+                gathering.sizes[index] = LEFT_OUT
 
     def _note_read(
         self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float
     ) -> None:
+        """Count one key of a GET as a hit or a miss, and promote its entry if it has earned that.
+
+        Promotions stop once the node's total has reached ``max_promoted``.
+        """
         retention = self.tiering.retention
         if not isinstance(outcome, Found):
             self.misses += 1
             retention.note_miss(key)
             return
+
         self.hits[outcome.tier_index] += 1
         if outcome.tier_index == COLD:
             self._cold_bytes += len(outcome.value)
-        if outcome.tier_index >= COLD:
+        if outcome.tier_index >= COLD:  # from the disk or from a replica
             self.read_counts.recent.note_slow(key)
+
         if outcome.tier_index == HOT:
             self.store.directory.hit(key, slot)
         elif retention.note_hit(key, outcome) and self.tiering.promoted < max_promoted:
@@ -291,6 +327,7 @@ class Verbs:
                 return NOT_STORED
         if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
             return NOT_STORED
+
         record = Record(key, self.store.next_version(), ENVELOPE, claim_placeholder(token))
         tier_index = self._put_one(record, slot, now + CLAIM_S, now)
         self.tiering.make_room(now)
@@ -302,18 +339,19 @@ class Verbs:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if LATER in outcomes:
                 return NOT_NOW
-            found = [outcome if isinstance(outcome, Found) else _NOTHING for outcome in outcomes]
-            versions = tuple(entry.version for entry in found)
-            flags = bytes(entry.flags for entry in found)
-            ttls = tuple(seconds_left(entry.expires, now) for entry in found)
-            heads = (
-                tuple(head_of(entry.value, entry.flags) for entry in found)
-                if args.with_heads
-                else ()
-            )
+
+            entries = [outcome if isinstance(outcome, Found) else _NO_ENTRY for outcome in outcomes]
+            versions = tuple(entry.version for entry in entries)
+            flags = bytes(entry.flags for entry in entries)
+            ttls = tuple(seconds_left(entry.expires, now) for entry in entries)
+
+            heads: tuple[bytes, ...] = ()
+            if args.with_heads:
+                heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
+            # A value's size is sent only if its head (the leading bytes) is not the whole value.
             sizes = tuple(
                 0 if entry.value == head else len(entry.value)
-                for entry, head in zip(found, heads, strict=False)
+                for entry, head in zip(entries, heads, strict=False)
             )
             return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
@@ -333,35 +371,38 @@ class Verbs:
         """
         store = self.store
         keys = list(zip(args.keys, slots, strict=True))
-        gathering = Gathering(args.heads, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
+        gathering = Gathering(
+            meta=args.heads, sizes=[0] * len(keys), flags=[0] * len(keys), values=[b""] * len(keys)
+        )
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             max_promoted = self.tiering.promoted + MAX_PROMOTED
-            for at, outcome in enumerate(outcomes):
+            for index, outcome in enumerate(outcomes):
+                key, slot = keys[index]
                 if isinstance(outcome, Found) and args.heads:
-                    gathering.fill(at, outcome._replace(value=b""))
+                    gathering.fill(index, outcome._replace(value=b""))
                 elif isinstance(outcome, Found):
-                    is_shown = len(outcome.value) <= MAX_INSPECTED_BYTES
-                    gathering.fill(at, outcome if is_shown else outcome._replace(value=b""))
+                    is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
+                    gathering.fill(index, outcome if is_small else outcome._replace(value=b""))
                     if outcome.address:
-                        self._keep_inspected(*keys[at], outcome, max_promoted, now)
+                        self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
                 else:
-                    is_sure = outcome is None and not self._may_return(*keys[at], now)
-                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
+                    is_surely_absent = outcome is None and not self._may_return(key, slot, now)
+                    gathering.sizes[index] = MISS if is_surely_absent else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 
-        until = (now + until_of(origin, now)) / 2
-        # A slot may be complete here without the entries that a replica has on a disk that is out.
-        doubts = store.tier_health.is_disk_out_elsewhere
+        until = (now + until_of(origin, now)) / 2  # halfway to the deadline
+        # Even if a slot is complete here, a replica may have more entries on its failed disk.
+        doubts_absence = store.tier_health.is_disk_out_elsewhere
         query = Query(
             keys,
             answer,
             origin,
             until,
-            args.heads,
-            PORTION_BYTES,
+            heads=args.heads,
+            max_bytes=PORTION_BYTES,
             shows_out=True,
-            doubts_absence=doubts,
+            doubts_absence=doubts_absence,
         )
         return self.lookup.run(query, now)
 
@@ -371,9 +412,10 @@ class Verbs:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
 
-    def _keep_inspected(
+    def _protect_inspected_entry(
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
     ) -> None:
+        """Delay the eviction of an inspected entry: mark it as read, and promote it if allowed."""
         self.store.mark(found.address)
         tiering = self.tiering
         if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
@@ -388,26 +430,34 @@ class Verbs:
         if self.is_disk_behind(slots):
             return DISK_BEHIND
         if args.mode == _SET:
-            batch = self._batch_of(args, slots, body, now)
+            batch = self._build_batch(args, slots, body, now)
             return self._write(batch, _stored, origin, now)
+
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
-        claims = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
-        moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
 
-        def change(found: list[Found | None], now: float) -> Answer | None:
-            if claims:
-                for at, entry in enumerate(found):
-                    # An entry that is there already serves as the claim.
-                    if entry and entry is not _UNREAD and (moves_up or entry.tier_index == HOT):
-                        self.tiering.pin_claimed(args.keys[at], slots[at], entry, now)
-            return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
+        is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
+        # Only a single entry is promoted, because the values of a batch might not fit in memory.
+        may_promote = is_claim_request and len(slots) == 1
+
+        def store_if_allowed(old_entries: list[Found | None], now: float) -> Answer | None:
+            if is_claim_request:
+                for index, entry in enumerate(old_entries):
+                    # An existing entry serves as the claim, so protect it from eviction.
+                    is_readable = entry is not _UNREADABLE
+                    if entry and is_readable and (may_promote or entry.tier_index == HOT):
+                        self.tiering.pin_claimed(args.keys[index], slots[index], entry, now)
+            batch = self._build_batch(args, slots, body, now)
+            return self._store_conditionally(args, batch, old_entries, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        # A fill is declined if a silent disk has its entry. Retries would end in a timeout, after
-        # which the client's cached functions would not even use the results in memory.
+        # A fill (a recomputed value) is declined at once if its old entry is on an unresponsive
+        # disk. Retries would end in a timeout, after which the client's cached functions would not
+        # even use the results in memory.
         is_blind = args.is_fill and self.tiering.is_disk_silent
-        return self._change(keys, change, origin, now, heads=not moves_up, is_blind=is_blind)
+        return self._change(
+            keys, store_if_allowed, origin, now, heads=not may_promote, is_blind=is_blind
+        )
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Return whether writes to these slots must be refused until a disk catches up.
@@ -421,53 +471,66 @@ class Verbs:
             return True
         if not (tiering.was_full or replication.is_pressed):
             return False
-        return bool((tiering.pressure | replication.pressure(slots)) & Pressure.FULL)
 
-    def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
+        pressure = tiering.pressure | replication.pressure(slots)
+        return bool(pressure & Pressure.FULL)
+
+    def _build_batch(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """Return the entries of a STORE request as a batch, with new versions."""
         count = len(slots)
         ttls = args.ttls
         versions = self.store.next_versions(count)
         values = values_of(body, args.sizes)
-        if len(ttls) == 1:  # for all keys
+
+        if len(ttls) == 1:  # one time to live applies to all keys
             expiries = [expires_at(ttls[0], now)] * count
         else:
             expiries = [expires_at(ttl, now) for ttl in ttls]
+
         return _new(Batch, (slots, args.keys, versions, args.flags, expiries, values))
 
-    def _store_if(
-        self, args: Store, batch: Batch, found: list[Found | None], origin: Origin, now: float
+    def _store_conditionally(
+        self,
+        args: Store,
+        batch: Batch,
+        old_entries: list[Found | None],
+        origin: Origin,
+        now: float,
     ) -> Answer | None:
-        """Write the entries whose condition holds for ``found``."""
-        allowed = []
-        of_all = [NOT_STORED] * len(found)
-        for at, old in enumerate(found):
-            key = batch.keys[at]
-            if (
-                old is None
-                and has_fallback_token(key)
-                and self._is_token_away(key, batch.slots[at], now)
-            ):
+        """Write those entries of an ADD, REPLACE or CAS whose condition holds.
+
+        The answer has a version for each key. It is NOT_STORED if the condition was false, and
+        UNSTORED if the node declined the value or had no room for it.
+        """
+        allowed_indexes = []
+        versions_by_key = [NOT_STORED] * len(old_entries)
+        for index, old_entry in enumerate(old_entries):
+            key = batch.keys[index]
+            slot = batch.slots[index]
+            is_missing_token = old_entry is None and has_fallback_token(key)
+            if is_missing_token and self._is_token_away(key, slot, now):
                 continue
-            if args.is_fill and (old is _UNREAD or self.declines_fill(key, batch.slots[at])):
-                of_all[at] = UNSTORED
-            elif _is_allowed(args, at, old):
-                allowed.append(at)
-            elif old is None:
-                self._remove(key, batch.slots[at])
-        self._not_stored += len(found) - len(allowed)
 
-        def answer(versions: Sequence[int]) -> Answer:
-            for at, version in zip(allowed, versions, strict=True):
-                of_all[at] = version or UNSTORED
-            return _stored(of_all)
+            if args.is_fill and (old_entry is _UNREADABLE or self.declines_fill(key, slot)):
+                versions_by_key[index] = UNSTORED
+            elif _is_allowed(args, index, old_entry):
+                allowed_indexes.append(index)
+            elif old_entry is None:
+                self._remove(key, slot)  # a replica or a failed tier may still have a value
+        self._not_stored += len(old_entries) - len(allowed_indexes)
 
-        if not allowed:
+        def answer(written_versions: Sequence[int]) -> Answer:
+            for index, version in zip(allowed_indexes, written_versions, strict=True):
+                versions_by_key[index] = version or UNSTORED
+            return _stored(versions_by_key)
+
+        if not allowed_indexes:
             return answer(())
+
         if args.attached_keys:
-            for at in allowed:
-                self._attach(args, at, batch.slots[at], now)
-        return self._write(batch.select(allowed), answer, origin, now)
+            for index in allowed_indexes:
+                self._attach(args, index, batch.slots[index], now)
+        return self._write(batch.select(allowed_indexes), answer, origin, now)
 
     def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether a tag's missing token may exist on an unavailable member or tier.
@@ -478,36 +541,42 @@ class Verbs:
         is_any_away = self._change_log.is_awaited or self.store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
 
-    def _attach(self, args: Store, at: int, slot: int, now: float) -> None:
-        """Store the extra entry that a request has attached to its key at index ``at``.
+    def _attach(self, args: Store, index: int, slot: int, now: float) -> None:
+        """Store the extra entry that a request has attached to its key at index ``index``.
 
         This precedes the write of the key itself, so the answer waits until the replicas have both.
         """
-        flags = RAW | args.flags[at] & ~ENCODING
+        flags = RAW | (args.flags[index] & ~ENCODING)
         version = self.store.next_version()
-        record = Record(args.attached_keys[at], version, flags, args.attached_values[at])
-        self._put_one(record, slot, expires_at(args.attached_ttls[at], now), now)
+        record = Record(args.attached_keys[index], version, flags, args.attached_values[index])
+        self._put_one(record, slot, expires_at(args.attached_ttls[index], now), now)
 
     # --- what all writes share --------------------------------------------------------------------
 
-    def _write(self, batch: Batch, answer: Stores, origin: Origin, now: float) -> Answer | None:
+    def _write(
+        self, batch: Batch, build_answer: BuildAnswer, origin: Origin, now: float
+    ) -> Answer | None:
         """Store and replicate the entries, and answer now or when the disks have caught up.
 
-        The callback ``answer`` gets their versions, with NOT_STORED for those that no tier took.
+        The callback ``build_answer`` gets their versions, with NOT_STORED for those that no tier
+        took.
         """
         replication = self.sender
         tier_indexes = []
         is_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
-        if len(batch.keys) > ROOM_EACH:
+
+        # A large batch is stored in steps, so that the tiers stay close to their size limits.
+        if len(batch.keys) > KEYS_PER_ROOM_CHECK:
             self.tiering.spend(STORED_US * len(batch.keys))
         if batch.keys:
-            for subset in batch.split(ROOM_EACH):
+            for subset in batch.split(KEYS_PER_ROOM_CHECK):
                 tier_indexes += self._put(subset, idempotency_key, now)
                 is_full = self.tiering.make_room(now)
+
         if is_full or replication.is_pressed or GONE in tier_indexes or COLD in tier_indexes:
-            return self._answer_after_disks(batch, tier_indexes, answer, origin, now)
-        return answer(batch.versions)
+            return self._answer_after_disks(batch, tier_indexes, build_answer, origin, now)
+        return build_answer(batch.versions)
 
     def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[TierIndex]:
         """Store the entries, queue them for the replicas, and return the tier of each.
@@ -517,19 +586,21 @@ class Verbs:
         count = len(batch.keys)
         if self._change_log.slots:
             self._change_log.note_keys(batch.keys, batch.slots)
+
         if self.tiering.put_in_hot(batch):
             tier_index = HOT
         elif count > 1:
+            # The hot tier has refused the batch as a whole, so store the entries one by one.
             return [self._put(single, idempotency_key, now)[0] for single in batch.split(1)]
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            tier_index = self.tiering.place_own(
-                Record(key, version, flags, value), slot, expires, now
-            )
+            record = Record(key, version, flags, value)
+            tier_index = self.tiering.place_own(record, slot, expires, now)
             if tier_index == GONE:  # the old value must go from the replicas, too
                 self._not_stored += 1
                 self._remove(key, slot)
                 return [GONE]
+
         self._stored += count
         if idempotency_key is not None:
             self.sender.put_all(batch, idempotency_key)
@@ -544,45 +615,53 @@ class Verbs:
         self,
         batch: Batch,
         tier_indexes: list[TierIndex],
-        answer: Stores,
+        build_answer: BuildAnswer,
         origin: Origin,
         now: float,
     ) -> Answer | None:
         """Delay the answer, and so the client's next write, until the disks have caught up.
 
-        A value that only cold took counts as not stored if the disk fails before writing it.
+        A value that only the cold tier took counts as not stored if the disk fails before writing
+        it.
         """
         store = self.store
         tiering = self.tiering
         replication = self.sender
         versions = [
-            NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(tier_indexes)
+            NOT_STORED if tier_index == GONE else batch.versions[index]
+            for index, tier_index in enumerate(tier_indexes)
         ]
-        on_disk = [at for at, tier_index in enumerate(tier_indexes) if tier_index == COLD]
+        cold_indexes = [
+            index for index, tier_index in enumerate(tier_indexes) if tier_index == COLD
+        ]
         keys = batch.keys
         slots = batch.slots
-        newest = store.packed.numbers.last
+        newest_block = store.packed.numbers.last
 
         def is_blocked() -> bool:
-            is_filling = tiering.is_full and not tiering.is_disk_silent
-            if is_filling or (on_disk and store.packed.leaving.first <= newest):
+            if tiering.is_full and not tiering.is_disk_silent:
+                return True
+            is_still_in_memory = cold_indexes and store.packed.leaving.first <= newest_block
+            if is_still_in_memory:
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 
-        def result() -> Answer:
+        def final_answer() -> Answer:
             if store.is_disk_writable:
-                return answer(versions)
-            for at in on_disk:
-                is_gone = store.tier_of(keys[at], slots[at], now) == GONE
-                if is_gone and not replication.can_keep(slots[at], needs_disk=False):
-                    versions[at] = NOT_STORED
-            return answer(versions)
+                return build_answer(versions)
+            for index in cold_indexes:
+                is_gone = store.tier_of(keys[index], slots[index], now) == GONE
+                if is_gone and not replication.can_keep(slots[index], needs_disk=False):
+                    versions[index] = NOT_STORED
+            return build_answer(versions)
 
         if not any(versions) or not is_blocked():
-            return result()
-        tiering.hold_writer(
-            is_blocked, lambda: self.outbox.answer(origin, result()), origin.deadline, now
-        )
+            return final_answer()
+
+        def send_answer() -> None:
+            self.outbox.answer(origin, final_answer())
+
+        tiering.hold_writer(is_blocked, send_answer, origin.deadline, now)
         return None
 
     def _change(
@@ -601,17 +680,28 @@ class Verbs:
         content, so it is refused only if it is unknown whether an entry exists.
         """
 
-        def act(outcomes: list[Outcome], now: float) -> Answer | None:
-            found = [_UNREAD if isinstance(outcome, Unknown) else outcome for outcome in outcomes]
-            unread = [key for key, outcome in zip(keys, found, strict=True) if outcome is _UNREAD]
-            if unread and (not is_blind or GONE in [self.store.tier_of(*k, now) for k in unread]):
-                return NOT_NOW
-            return change(found, now)
+        def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
+            entries = [
+                _UNREADABLE if isinstance(outcome, Unknown) else outcome for outcome in outcomes
+            ]
+            unreadable = [
+                key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
+            ]
+            if unreadable:
+                if not is_blind:
+                    return NOT_NOW
+                # A blind change still needs to know that each entry exists in some tier.
+                tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
+                if GONE in tier_indexes:
+                    return NOT_NOW
+            return change(entries, now)
 
         store = self.store
         if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
-        return self.lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
+
+        query = Query(keys, apply_change, origin, until_of(origin, now), heads)
+        return self.lookup.run(query, now)
 
     def _remove(
         self,
@@ -620,8 +710,13 @@ class Verbs:
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Remove the key from all tiers and replicas, even if it seems absent."""
-        # 1. The owner evicts x, or x is in a tier that is out. A replica still has it.
+        """Remove the key from all tiers and replicas, even if it seems absent.
+
+        ``was_there`` and ``idempotency_key`` are passed on to the replicas, so that they can answer
+        a retry of the same delete.
+        """
+        # A key that seems absent must be removed too:
+        # 1. The owner evicts x, or x is in a tier that is out of service. A replica still has it.
         # 2. A client deletes x. The owner finds nothing, and acknowledges.
         # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
         #    x would be read again.
@@ -636,40 +731,44 @@ class Verbs:
     def delete(
         self, args: Delete, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Delete the keys; with a version, only entries of that version."""
+        """Delete the keys, and answer which existed. With a version, delete only that version."""
         keys = list(zip(args.keys, slots, strict=True))
         idempotency_key = (
             idempotency_key_of(origin, now) if self.sender.is_on else NO_IDEMPOTENCY_KEY
         )
 
-        def change(found: list[Found | None], now: float) -> Answer:
-            deleted: dict[bytes, bool] = {}
-            for (key, slot), entry in zip(keys, found, strict=True):
+        def delete_entries(entries: list[Found | None], now: float) -> Answer:
+            existed_by_key: dict[bytes, bool] = {}
+            for (key, slot), entry in zip(keys, entries, strict=True):
                 is_match = entry is None or args.version in (None, entry.version)
-                if is_match and key not in deleted:
-                    deleted[key] = entry is not None
+                if is_match and key not in existed_by_key:
+                    existed_by_key[key] = entry is not None
                     self._remove(key, slot, entry is not None, idempotency_key)
-            self._deleted += sum(deleted.values())
-            return OK, Flags(tuple([deleted.pop(key, False) for key in args.keys])), b""
 
-        return self._change(keys, change, origin, now, is_blind=args.version is None)
+            self._deleted += sum(existed_by_key.values())
+            # If a key is repeated in the request, only its first occurrence counts as deleted.
+            were_deleted = [existed_by_key.pop(key, False) for key in args.keys]
+            return OK, Flags(tuple(were_deleted)), b""
+
+        return self._change(keys, delete_entries, origin, now, is_blind=args.version is None)
 
     def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Give the keys a new expiry, and answer which of them exist."""
         keys = list(zip(args.keys, slots, strict=True))
 
-        def change(found: list[Found | None], now: float) -> Answer:
+        def set_expiries(entries: list[Found | None], now: float) -> Answer:
             expires = expires_at(args.ttl, now)
-            for (key, slot), entry in zip(keys, found, strict=True):
+            for (key, slot), entry in zip(keys, entries, strict=True):
                 if entry is None or expires <= now:
                     self._remove(key, slot)
                 else:
                     self._retime(key, slot, entry.version, expires)
-            return OK, Flags(tuple([entry is not None for entry in found])), b""
+            return OK, Flags(tuple([entry is not None for entry in entries])), b""
 
-        return self._change(keys, change, origin, now)
+        return self._change(keys, set_expiries, origin, now)
 
     def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
+        """Change the expiry of an entry, here and on the replicas."""
         self.store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
         if self.sender.is_on:
@@ -685,53 +784,69 @@ class Verbs:
         """
         keys = list(zip(args.keys, slots, strict=True))
 
-        def change(found: list[Found | None], now: float) -> Answer:
+        def retire_entries(entries: list[Found | None], now: float) -> Answer:
             retired = [False] * len(keys)
-            for at, (entry, (key, slot)) in enumerate(zip(found, keys, strict=True)):
-                if entry and entry.version == args.versions[at] and entry.flags & PERSISTENT:
+            for index, (entry, (key, slot)) in enumerate(zip(entries, keys, strict=True)):
+                if entry and entry.version == args.versions[index] and entry.flags & PERSISTENT:
                     record = Record(key, entry.version, entry.flags & ENCODING, entry.value)
-                    expires = min(entry.expires, expires_at(args.ttls[at], now))
+                    expires = min(entry.expires, expires_at(args.ttls[index], now))
                     self._put_one(record, slot, expires, now)
-                    retired[at] = True
+                    retired[index] = True
+
             self.tiering.make_room(now)
             return OK, Flags(tuple(retired)), b""
 
         if self.is_disk_behind(slots):
             return DISK_BEHIND
-        return self._change(keys, change, origin, now, heads=False)
+        return self._change(keys, retire_entries, origin, now, heads=False)
 
     # --- INCR -------------------------------------------------------------------------------------
 
     def incr(self, args: Incr, slot: int, origin: Origin, now: float) -> Answer | None:
-        def change(found: list[Found | None], now: float) -> Answer | None:
-            return self._incr(args, slot, found[0], origin, now)
+        """Answer an INCR: look up the counter, and then add the request's delta to it."""
 
-        return self._change([(args.key, slot)], change, origin, now, heads=False)
+        def increment(entries: list[Found | None], now: float) -> Answer | None:
+            return self._apply_increment(args, slot, entries[0], origin, now)
 
-    def _incr(
-        self, args: Incr, slot: int, found: Found | None, origin: Origin, now: float
+        return self._change([(args.key, slot)], increment, origin, now, heads=False)
+
+    def _apply_increment(
+        self, args: Incr, slot: int, old_entry: Found | None, origin: Origin, now: float
     ) -> Answer | None:
+        """Add the delta to a counter's entry, or create the counter, and store the new total.
+
+        Nothing is stored if the entry is not an integer, if the total would overflow, or if the
+        counter is absent and the request gives no initial value.
+        """
         flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
-        if found is not None:
-            if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
-                return OK, Counter(found=True, integer=False, value=0, version=found.version), b""
+        if old_entry is not None:
+            has_integer_encoding = old_entry.flags & ENCODING == COUNTER_FLAGS
+            if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
+                return (
+                    OK,
+                    Counter(found=True, integer=False, value=0, version=old_entry.version),
+                    b"",
+                )
             self.store.directory.hit(args.key, slot)
-            total = int(found.value) + args.delta
-            expires = found.expires
-            flags |= found.flags
+            total = int(old_entry.value) + args.delta
+            expires = old_entry.expires
+            flags |= old_entry.flags
         elif args.initial is not None:
             total = args.initial + args.delta
             expires = expires_at(args.ttl, now)
         else:
             self._remove(args.key, slot)
             return _ABSENT
+
         if total not in INT64:
             return _OVERFLOW
 
         def answer(versions: Sequence[int]) -> Answer:
-            if versions[0]:
-                is_found = is_integer = True  # keywords would slow down every INCR
-                return OK, Counter(is_found, is_integer, total, versions[0]), b""
+            (stored_version,) = versions
+            if stored_version != NOT_STORED:
+                # Hot path: keywords would slow down every INCR.
+                is_found = is_integer = True
+                return OK, Counter(is_found, is_integer, total, stored_version), b""
             return _NO_TIER if self.store.tier_health.is_emergency else _NOT_KEPT
 
         version = self.store.next_version()
@@ -740,7 +855,8 @@ class Verbs:
 
     # --- SCAN, DELETE_PREFIX: for the slots that this node owns -----------------------------------
 
-    def _owned(self, prefix: bytes) -> list[int]:
+    def _owned_slots_for(self, prefix: bytes) -> list[int]:
+        """Return the slots that this node owns, among those that can hold keys with this prefix."""
         slots = slots_with(prefix)
         return list(compress(slots, self.store.owned[slots.start : slots.stop]))
 
@@ -749,24 +865,27 @@ class Verbs:
 
         A cursor is a scan position without the namespace: the slot, then 24 bits of the key's hash.
         """
-        if not 0 <= args.cursor < SLOTS << TAG_BITS:
+        cursor_count = SLOTS << TAG_BITS
+        if not 0 <= args.cursor < cursor_count:
             return _NO_CURSOR
-        slot, tag = divmod(args.cursor, 1 << TAG_BITS)
-        owned = self.store.owned
+        owned_at_start = self.store.owned
 
-        def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or owned != self.store.owned:
+        def send_page(page: tuple[list[bytes], int] | None, now: float) -> None:
+            if page is None or owned_at_start != self.store.owned:
                 self.outbox.answer(origin, NOT_NOW)
                 return
-            keys, end = page
-            after = end >> KEY_HASH_BITS << TAG_BITS | end % (1 << TAG_BITS)
-            self.outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
+            keys, end_position = page
+            self.outbox.answer(origin, (OK, Page(tuple(keys), _cursor_for(end_position)), b""))
 
-        first = slot << KEY_HASH_BITS | self.store.hashes.hash_range_of(args.prefix)[tag]
+        slot, hash_bits = divmod(args.cursor, 1 << TAG_BITS)
+        key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_bits]
         listing = Listing(
-            args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
+            prefix=args.prefix,
+            slots=self._owned_slots_for(args.prefix),
+            first=(slot << KEY_HASH_BITS) | key_hash,
+            enough=min(max(args.limit, 1), PAGE),
         )
-        self.walk.keys(listing, listed, now)
+        self.walk.keys(listing, send_page, now)
         return None
 
     def delete_prefix(
@@ -777,39 +896,50 @@ class Verbs:
         Cursor 0 deletes them here and on the replicas. Requests with the returned cursor then count
         them, a page at a time. Entries that cannot be read are not counted.
         """
-        if args.cursor:
-            return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
+        if args.cursor < 0:
+            return _NO_CURSOR
+        if args.cursor > 0:
+            return self._report_deleted_count(args, origin, now)
+
         store = self.store
-        slots = self._owned(prefix_of(args.selector))
+        slots = self._owned_slots_for(prefix_of(args.selector))
         has_room = store.clears.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self.sender.pressure(slots) & Pressure.MARKS:
             return _MANY_TOMBSTONES
+
         version = store.next_version()
         self._counting[version] = self.purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_TOMBSTONES:
-            del self._counting[next(iter(self._counting))]
+            oldest_version = next(iter(self._counting))
+            del self._counting[oldest_version]
         self.sender.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
-    def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
-        tombstone = self._counting.get(version := args.cursor)
-        if (
-            tombstone is None or tombstone.selector != args.selector
-        ):  # the sender's right covers no other
+    def _report_deleted_count(
+        self, args: DeletePrefix, origin: Origin, now: float
+    ) -> Answer | None:
+        """Answer with the number of keys that a prefix delete has removed since the last report.
+
+        The request's cursor is the version of the delete's tombstone. While the background purge is
+        still removing entries, the answer waits for its next page.
+        """
+        version = args.cursor
+        tombstone = self._counting.get(version)
+        # The client's rights were checked for its own selector only.
+        if tombstone is None or tombstone.selector != args.selector:
             return OK, Count(0, LAST), b""
 
-        def answer(now: float) -> None:
+        def send_count(now: float) -> None:
             count = tombstone.take_count()
-            self.outbox.answer(
-                origin, (OK, Count(count, LAST if tombstone.is_counted else version), b"")
-            )
+            next_cursor = LAST if tombstone.is_counted else version
+            self.outbox.answer(origin, (OK, Count(count, next_cursor), b""))
 
         if tombstone.is_counted:
-            answer(now)
+            send_count(now)
         else:
-            self.purge.waiting.append(answer)
+            self.purge.waiting.append(send_count)
             self.purge.tick(now)
         return None
 
@@ -827,6 +957,7 @@ class Gathering:
         self.entries: dict[int, Found] = {}
 
     def fill(self, index: int, found: Found) -> None:
+        """Put an entry into the answer, for the request's key at ``index``."""
         self.sizes[index] = len(found.value)
         self.flags[index] = found.flags
         self.values[index] = found.value
@@ -834,18 +965,29 @@ class Gathering:
             self.entries[index] = found
 
     def make_room_for_files(self, args: Get, max_bytes: int) -> list[tuple[int, Manifest]]:
-        """Return the manifests to replace by their values, and leave out what then does not fit."""
+        """Choose the large values to send inside the answer, in place of their manifests.
+
+        Entries that would take the answer beyond ``max_bytes`` are marked as left out.
+
+        Returns:
+            The manifest of each chosen value, with the index of its key in the request.
+        """
         manifests = []
-        total = 0
+        total_bytes = 0
         for index, value in enumerate(self.values):
             manifest = manifest_in(value, self.flags[index])
             if manifest and not manifest.is_inlined(args.inline_bytes):
                 manifest = None
-            size_bytes = len(value) + (manifest.size_bytes if manifest else 0)
-            if total + size_bytes > max_bytes or (manifest and args.at_once):
+
+            size_bytes = len(value)
+            if manifest:
+                size_bytes += manifest.size_bytes
+            would_wait_for_disk = manifest is not None and args.at_once
+            if total_bytes + size_bytes > max_bytes or would_wait_for_disk:
                 self._leave_out(index)
                 continue
-            total += size_bytes
+
+            total_bytes += size_bytes
             if manifest:
                 manifests.append((index, manifest))
         return manifests
@@ -859,19 +1001,21 @@ class Gathering:
 
         The first value is included whatever its size.
         """
-        for index, total in enumerate(accumulate(map(len, self.values))):
-            is_first = total == len(self.values[index])
-            if total > max_bytes and self.sizes[index] > 0 and not is_first:
+        for index, total_bytes in enumerate(accumulate(map(len, self.values))):
+            is_first = total_bytes == len(self.values[index])
+            if total_bytes > max_bytes and self.sizes[index] > 0 and not is_first:
                 self._leave_out(index)
+
         body = b"".join(self.values)
         sizes = tuple(self.sizes)
         flags = bytes(self.flags)
         if not self.meta:
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
-        found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
-        versions = tuple(entry.version for entry in found)
-        tier_indexes = bytes(entry.tier_index for entry in found)
-        ttls = tuple(seconds_left(entry.expires, now) for entry in found)
+
+        entries = [self.entries.get(index, _NO_ENTRY) for index in range(len(sizes))]
+        versions = tuple(entry.version for entry in entries)
+        tier_indexes = bytes(entry.tier_index for entry in entries)
+        ttls = tuple(seconds_left(entry.expires, now) for entry in entries)
         return OK, Values(sizes, flags, versions, ttls, tier_indexes), body
 
 
@@ -894,11 +1038,21 @@ def integer_of(value: bytes) -> int | None:
     return int(value) if int(value) in INT64 else None
 
 
+def _cursor_for(position: int) -> int:
+    """Return the cursor at which a client continues a scan, or LAST if the scan is finished."""
+    if position == END:
+        return LAST
+    slot = position >> KEY_HASH_BITS
+    hash_bits = position % (1 << TAG_BITS)
+    return (slot << TAG_BITS) | hash_bits
+
+
 def _stored(versions: Sequence[int]) -> Answer:
     return OK, Stored(tuple(versions)), b""
 
 
 def _is_allowed(args: Store, index: int, found: Found | None) -> bool:
+    """Return whether an ADD, REPLACE or CAS may write a key whose current entry is ``found``."""
     match args.mode:
         case Mode.ADD:
             return found is None

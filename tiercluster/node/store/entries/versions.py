@@ -1,6 +1,6 @@
 """Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
-The index has no versions. That of a large value is in the table of the disk. A block of several
+The index has no versions. The version of a large value is in the `LogTable`. A block of several
 entries is read once, when a page first needs it, and all its versions are remembered until no
 page has been asked for in a while. Of the ledger's rows, only the large ones have known versions.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.common.cold_messages import TIMEOUT_S
@@ -26,11 +27,20 @@ from .walk import PAGE
 REMEMBERED_S = 60.0  # after the last page
 
 
+class _PagePlan(NamedTuple):
+    """The disk blocks that must be read to learn the versions of one page of entries."""
+
+    end: int  # the scan position at which the page ends
+    entry_counts: dict[int, int]  # by the serial of each block
+    size_bytes: int  # of all these blocks
+
+
 def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, range]]:
     """Yield each slot with its range of key hashes between two scan positions (`walk.py`)."""
     for slot in slots:
-        base = slot << KEY_HASH_BITS
-        if key_hashes := range(max(first - base, 0), min(end - base, ALL_KEY_HASHES.stop)):
+        slot_start = slot << KEY_HASH_BITS
+        key_hashes = range(max(first - slot_start, 0), min(end - slot_start, ALL_KEY_HASHES.stop))
+        if key_hashes:
             yield slot, key_hashes
 
 
@@ -68,61 +78,87 @@ class Versions(Job):
             now: The monotonic time.
         """
         self._forget_at = now + REMEMBERED_S
-        end, counts, size_bytes = self._choose(slots, first, until)
-        if not counts:
+        end, entry_counts, size_bytes = self._choose_blocks(slots, first, until)
+        if not entry_counts:
             then(end, now)
             return
-        serials = [serial for serial, count in counts.items() for _ in range(count)]
-        ordinals = [ordinal for count in counts.values() for ordinal in range(count)]
-        deliver = partial(self._arrived, counts, partial(then, end))
-        if not self._queue.read(
-            serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes, heads=True
-        ):
+
+        # Ask for the metadata of every entry in each block.
+        serials = [serial for serial, count in entry_counts.items() for _ in range(count)]
+        ordinals = [ordinal for count in entry_counts.values() for ordinal in range(count)]
+        deliver = partial(self._remember_versions, entry_counts, partial(then, end))
+        is_queued = self._queue.read(
+            serials,
+            ordinals,
+            deliver,
+            now,
+            until=now + TIMEOUT_S,
+            size_bytes=size_bytes,
+            heads=True,
+        )
+        if not is_queued:
             deliver(SHED, now)
 
-    def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
+    def _choose_blocks(self, slots: list[int], first: int, until: int) -> _PagePlan:
         """Choose the disk blocks to read in order to learn the next page of entries' versions.
 
-        The page begins at the scan position ``first``, and ends at ``until`` or earlier.
-
-        Returns:
-            The position at which the page ends, the number of entries in each block by its sequence
-            number, and the blocks' total bytes.
+        The page begins at the scan position ``first``, and ends at ``until`` or earlier. It never
+        ends between two entries with the same key hash.
         """
+        entry_counts: dict[int, int] = {}
+        if not self._is_readable:
+            return _PagePlan(until, entry_counts, 0)
+
         packed = self._packed
         log = self._store.log
         ledger = self._store.ledger_index
-        counts = dict[int, int]()
-        count = heads = size_bytes = 0
-        for slot, key_hashes in spans(slots if self._is_readable else (), first, until):
-            if count >= PAGE:
-                return slot << KEY_HASH_BITS, counts, size_bytes
-            last = -1
-            for key_hash, address, _ in packed.index.entries(slot, key_hashes):
-                if key_hash != last and (max(count, heads) >= PAGE or size_bytes >= BATCH_BYTES):
-                    return slot << KEY_HASH_BITS | key_hash, counts, size_bytes
-                count = count + 1
-                last = key_hash
-                _, serial, block_bytes = packed.locate(address)
-                if serial and serial not in counts and not log.knows_versions(serial):
-                    counts[serial] = log.counts[serial - log.first]
-                    heads = heads + counts[serial]
-                    size_bytes = size_bytes + block_bytes
-            if ledger.versions:
-                count += sum([len(leaf.key_hashes) for leaf in ledger.index.leaves.get(slot, ())])
-        return until, counts, size_bytes
+        listed_count = 0  # the entries on the page
+        read_count = 0  # the entries in the chosen blocks, whether on the page or not
+        size_bytes = 0
 
-    def _arrived(
+        for slot, key_hashes in spans(slots, first, until):
+            slot_start = slot << KEY_HASH_BITS
+            if listed_count >= PAGE:
+                return _PagePlan(slot_start, entry_counts, size_bytes)
+
+            previous_hash = -1
+            for key_hash, address, _ in packed.index.entries(slot, key_hashes):
+                is_full = listed_count >= PAGE or read_count >= PAGE or size_bytes >= BATCH_BYTES
+                if is_full and key_hash != previous_hash:
+                    return _PagePlan(slot_start | key_hash, entry_counts, size_bytes)
+                listed_count += 1
+                previous_hash = key_hash
+
+                _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
+                if serial and serial not in entry_counts and not log.knows_versions(serial):
+                    entry_counts[serial] = log.counts[serial - log.first]
+                    read_count += entry_counts[serial]
+                    size_bytes += block_bytes
+
+            if ledger.versions:  # the ledger's rows need no read, but count towards the page
+                leaves = ledger.index.leaves.get(slot, ())
+                listed_count += sum([len(leaf.key_hashes) for leaf in leaves])
+
+        return _PagePlan(until, entry_counts, size_bytes)
+
+    def _remember_versions(
         self,
-        counts: dict[int, int],
+        entry_counts: dict[int, int],
         then: Callable[[float], None],
-        read: Excerpts | Failure,
+        excerpts: Excerpts | Failure,
         now: float,
     ) -> None:
-        heads = map(record_of, () if isinstance(read, Failure) else read)
-        for serial, count in counts.items():
-            versions = [head.version for head in islice(heads, count) if head]
-            if len(versions) == count:
+        """Cache the versions in each block that the disk has read completely, and call ``then``.
+
+        The excerpts come block by block, in the order of ``entry_counts``.
+        """
+        if isinstance(excerpts, Failure):
+            excerpts = ()
+
+        records = map(record_of, excerpts)
+        for serial, entry_count in entry_counts.items():
+            versions = [record.version for record in islice(records, entry_count) if record]
+            if len(versions) == entry_count:
                 self._store.log.learn_versions(serial, versions)
         then(now)
 
@@ -130,10 +166,12 @@ class Versions(Job):
     def _is_readable(self) -> bool:
         return not self._store.is_out(COLD)
 
-    def _at(self, address: int) -> int:
+    def _version_at(self, address: int) -> int:
         """Return the version of a live entry on disk; 0 for any other, or if it is not known."""
-        serial = self._packed.locate(address)[1]
-        return serial and self._store.log.version_of(serial, address % MAX_ENTRIES)
+        _, serial, _ = self._packed.locate(address)
+        if not serial:
+            return 0
+        return self._store.log.version_of(serial, address % MAX_ENTRIES)
 
     def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float, int]]:
         """Yield key hash, address, expiry and version of the entries with known versions.
@@ -142,24 +180,36 @@ class Versions(Job):
         """
         if not self._is_readable:
             return
-        for index_entry in self._packed.index.entries(slot, key_hashes):
-            if version := self._at(index_entry[1]):
-                yield *index_entry, version
+
+        for key_hash, address, expires in self._packed.index.entries(slot, key_hashes):
+            version = self._version_at(address)
+            if version:
+                yield key_hash, address, expires, version
+
         ledger = self._store.ledger_index
         if not (self._is_readable and ledger.versions):
             return
-        for index_entry in ledger.rows(slot, key_hashes, with_copied=True):
-            if version := ledger.versions.get(id_at(index_entry[1]), 0):
-                yield *index_entry, version
+        for key_hash, address, expires in ledger.rows(slot, key_hashes, with_copied=True):
+            version = ledger.versions.get(id_at(address), 0)
+            if version:
+                yield key_hash, address, expires, version
 
     def confirm(self, slot: int, key_hashes: range, expiries: Mapping[int, float]) -> int:
         """Unhide the entries whose versions the owner says are current, and return their number.
 
         The mapping ``expiries`` gives the expiry for each current version.
         """
-        held = ((address, version) for _, address, _, version in self.entries(slot, key_hashes))
-        found = {address: expiries[version] for address, version in held if version in expiries}
-        self._packed.index.confirm(slot, key_hashes, found)
-        if in_ledger := {address: expires for address, expires in found.items() if address < 0}:
-            self._store.ledger_index.confirm(slot, key_hashes, in_ledger)
-        return len(found)
+        confirmed_expiries = {
+            address: expiries[version]
+            for _, address, _, version in self.entries(slot, key_hashes)
+            if version in expiries
+        }
+        self._packed.index.confirm(slot, key_hashes, confirmed_expiries)
+
+        # The ledger's addresses are negative.
+        ledger_expiries = {
+            address: expires for address, expires in confirmed_expiries.items() if address < 0
+        }
+        if ledger_expiries:
+            self._store.ledger_index.confirm(slot, key_hashes, ledger_expiries)
+        return len(confirmed_expiries)

@@ -28,7 +28,9 @@ END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
 PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes its last bucket
 
-_Listed = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
+# A key hash; then either a key of the hot tier and 0.0, or an entry's address and its expiry.
+_Candidate = tuple[int, bytes | int, float]
+_Page = tuple[list[bytes], int]  # the keys, and the position at which the page ends
 
 
 @dataclass(slots=True)
@@ -77,185 +79,278 @@ class Walk:
         self._replicas = replicas
 
     def read(self, listing: Listing, then: Callable[[float], None], now: float) -> None:
-        """Fill in the page from this node's tiers."""
+        """Fill in the page from this node's tiers, and then call ``then`` with the time."""
 
-        def arrived(now: float) -> None:
-            # An entry that is gone from its address may be at another one now.
-            results = [(below.address, listing.fetched[below.address]) for below in listing.below]
-            again = [
-                at for at, result in results if not isinstance(result, Record) and result is not OUT
-            ]
+        def on_read(now: float) -> None:
+            # An entry that could not be read may have moved, so the page is chosen again.
+            retry_addresses = []
+            for _, address in listing.below:
+                result = listing.fetched[address]
+                if not isinstance(result, Record) and result is not OUT:
+                    retry_addresses.append(address)
+
             listing.rounds -= 1
-            if again and listing.rounds:
-                for address in again:
+            if retry_addresses and listing.rounds:
+                for address in retry_addresses:
                     del listing.fetched[address]
                 self.read(listing, then, now)
             else:
                 then(now)
 
-        self._choose(listing, now)
+        self._choose_entries(listing, now)
         listing.end = min(listing.end, listing.until)
-        unread = [below for below in listing.below if below.address not in listing.fetched]
-        until = now + TIMEOUT_S
-        self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
 
-    def _choose(self, listing: Listing, now: float) -> None:
+        unread = [location for location in listing.below if location.address not in listing.fetched]
+        reading = Reading(
+            wanted=unread,
+            fetched=listing.fetched,
+            then=on_read,
+            until=now + TIMEOUT_S,
+            heads=listing.heads,
+        )
+        self._reads.start(reading, now)
+
+    def _choose_entries(self, listing: Listing, now: float) -> None:
+        """Choose the entries of a page from the indexes, and set the position at which it ends.
+
+        No block is read here. A page never ends between two entries with the same key hash.
+        """
         store = self._store
+        ledger = store.ledger_index
         prefix = listing.prefix
-        key_hashes = store.hashes.hash_range_of(prefix)
-        hash_of = store.hashes.hash_of
+        namespace_hashes = store.hashes.hash_range_of(prefix)
+        with_copied = listing.with_copied or store.is_out(HOT)
+        # A backfill's page is limited by its values, which the owner is about to ask for.
+        counts_keys_only = listing.heads and bool(prefix)
+
         listing.hot = []
         listing.below = []
         listing.unloaded = []
         listing.end = END
-        ledger = store.ledger_index
-        with_copied = listing.with_copied or store.is_out(HOT)
-        # A backfill's page is limited by its values, which the owner is about to ask for.
-        counts_keys_only = listing.heads and bool(prefix)
-        count = size_bytes = checked = 0
+        entry_count = 0
+        size_bytes = 0
+        checked_key_count = 0
+
         for slot in listing.slots:
-            base = slot << KEY_HASH_BITS
+            slot_start = slot << KEY_HASH_BITS
             positions = store.directory.positions[slot]
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
-            is_below = (
+            is_in_lower_tiers = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
-            if listing.first >= base + key_hashes.stop or not (positions or is_below):
+            is_before_page = listing.first >= slot_start + namespace_hashes.stop
+            if is_before_page or not (positions or is_in_lower_tiers):
                 continue
-            is_enough = count >= min(listing.enough, listing.most) or checked >= PAGE_CHECKS
-            if is_enough or (is_unloaded and store.is_loading and base > listing.first):
-                listing.end = base
+
+            # End the page before this slot if it is long enough, or the slot is still loading.
+            has_enough = (
+                entry_count >= min(listing.enough, listing.most) or checked_key_count >= PAGE_CHECKS
+            )
+            if has_enough or (is_unloaded and store.is_loading and slot_start > listing.first):
+                listing.end = slot_start
                 return
             if is_unloaded:
                 listing.unloaded.append(slot)
-            start = max(key_hashes.start, listing.first - base)
-            last = -1
-            unlisted = range(start, key_hashes.stop)
-            keys, span = bucket_of(store.directory.positions, slot, unlisted, hash_of)
-            checked += len(keys)
-            hot: list[_Listed] = [
-                (hash_of(key), key, 0.0) for key in keys if key.startswith(prefix)
-            ]
-            hot = nsmallest(2 * listing.most, [listed for listed in hot if listed[0] >= start])
-            packed: Iterable[_Listed] = store.packed.index.entries(slot, span)
-            persistent: Iterable[_Listed] = ledger.rows(slot, span, with_copied)
-            for key_hash, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
-                is_full = key_hash != last and (
-                    count >= listing.most or size_bytes >= listing.most_bytes
-                )
-                if is_full or base + key_hash >= listing.until:
-                    listing.end = base + key_hash
+
+            first_hash = max(namespace_hashes.start, listing.first - slot_start)
+            unlisted_hashes = range(first_hash, namespace_hashes.stop)
+            hot_keys, covered_hashes = bucket_of(
+                store.directory.positions, slot, unlisted_hashes, store.hashes.hash_of
+            )
+            checked_key_count += len(hot_keys)
+            in_hot = self._first_hot_candidates(listing, hot_keys, first_hash)
+            in_blocks: Iterable[_Candidate] = store.packed.index.entries(slot, covered_hashes)
+            in_ledger: Iterable[_Candidate] = ledger.rows(slot, covered_hashes, with_copied)
+
+            # Hot path: this loop runs for every entry of a scan, so it has no helper functions.
+            previous_hash = -1
+            candidates = merge(in_hot, in_blocks, in_ledger, key=itemgetter(0))
+            for key_hash, key_or_address, expires in candidates:
+                is_full = entry_count >= listing.most or size_bytes >= listing.most_bytes
+                if (
+                    is_full and key_hash != previous_hash
+                ) or slot_start + key_hash >= listing.until:
+                    listing.end = slot_start + key_hash
                     return
-                if which in listing.skips:
+                if key_or_address in listing.skips:
                     continue
-                count = count + 1
-                last = key_hash
-                if isinstance(which, bytes):
-                    listing.hot.append((slot, entry := store.hot.entry(positions[which])))
-                    size_bytes += 0 if listing.heads else len(entry.value)
+
+                entry_count += 1
+                previous_hash = key_hash
+                if isinstance(key_or_address, bytes):
+                    entry = store.hot.entry(positions[key_or_address])
+                    listing.hot.append((slot, entry))
+                    if not listing.heads:
+                        size_bytes += len(entry.value)
                 elif expires > store.expired_before(slot, now):
-                    tier_index, _, block_bytes = store.locate(which)
+                    tier_index, _, block_bytes = store.locate(key_or_address)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
                     if tier_index != GONE:
-                        listing.below.append(NeedsFetch(slot, which))
-            if span.stop < key_hashes.stop:
-                listing.end = base + span.stop
+                        listing.below.append(NeedsFetch(slot, key_or_address))
+
+            # A slot with very many keys is listed one bucket at a time.
+            if covered_hashes.stop < namespace_hashes.stop:
+                listing.end = slot_start + covered_hashes.stop
                 return
 
+    def _first_hot_candidates(
+        self, listing: Listing, hot_keys: Iterable[bytes], first_hash: int
+    ) -> list[_Candidate]:
+        """Return the hot keys that may be on the page, sorted by hash from ``first_hash`` on."""
+        hash_of = self._store.hashes.hash_of
+        prefix = listing.prefix
+        hashed_keys = [(hash_of(key), key) for key in hot_keys if key.startswith(prefix)]
+        candidates: list[_Candidate] = [
+            (key_hash, key, 0.0) for key_hash, key in hashed_keys if key_hash >= first_hash
+        ]
+        return nsmallest(2 * listing.most, candidates)
+
     def keys(self, listing: Listing, then: Listed, now: float) -> None:
-        """List the keys of one page.
+        """List the keys of one page, adding the replicas' keys for slots that are incomplete here.
 
         Args:
             listing: The page to list.
             then: Called with the keys and the page's end, or with None if they cannot be known now.
             now: The monotonic time.
         """
+        # A slot counts as incomplete if it was so at any moment from now on. Otherwise:
+        # 1. The page is chosen while its slot is missing x. Some of it must be read from disk.
+        # 2. Meanwhile a backfill brings x, and completes the slot.
+        # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
+        completeness = self._store.completeness
+        incomplete_slots = set(completeness.incomplete)
+        loss_number_at_start = completeness.loss_number
 
-        def arrived(now: float) -> None:
-            mine = self._own_keys(listing, now)
-            incomplete.update(completeness.lost_since(loss_number))
-            lacking = incomplete | completeness.partly_stored.keys()
-            lacking.update(listing.hidden if listing.prefix else ())
-            candidates = listing.slots if lacking else ()
-            doubtful = [
-                slot
-                for slot in candidates
-                if listing.first >> KEY_HASH_BITS <= slot and slot << KEY_HASH_BITS < listing.end
-                if slot in lacking and self._replicas.exist(slot)
-            ]
-            if mine is None or not doubtful:
-                finish(None if mine is None else (mine, listing.end), now)
-                return
+        def on_read(now: float) -> None:
+            own_keys = self._own_keys(listing, now)
+            incomplete_slots.update(completeness.lost_since(loss_number_at_start))
+            slots_to_ask = self._slots_to_ask_replicas_for(listing, incomplete_slots)
+            if own_keys is None:
+                finish(None, now)
+            elif slots_to_ask:
+                self._add_replica_keys(listing, own_keys, slots_to_ask, finish, now)
+            else:
+                finish((own_keys, listing.end), now)
 
-            def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
-                if theirs is not None:
-                    end = min(listing.end, theirs[1])
-                    keys = dict.fromkeys(mine + theirs[0])
-                    theirs = [key for key in keys if self._store.hashes.position_of(key) < end], end
-                finish(theirs, now)
+        def finish(page: _Page | None, now: float) -> None:
+            is_backfill = not listing.prefix
+            if page is not None and is_backfill:
+                completeness.pass_over(
+                    slot for slot in listing.hidden if not self._replicas.have_all(slot)
+                )
 
-            self._replicas.keys(
-                listing.prefix, doubtful, listing.first, joined, now, most=listing.most
-            )
-
-        def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is not None and not listing.prefix:  # a backfill
-                hidden = (slot for slot in listing.hidden if not self._replicas.have_all(slot))
-                completeness.pass_over(hidden)
-            # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
-            # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
-            # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
-            if page is None or not incomplete or completeness.incomplete:
+            # If this node has become complete meanwhile, the page is chosen again. Otherwise:
+            # 1. The page is chosen while its slot is missing x. Then a backfill brings x.
+            # 2. This node says that it is missing nothing, so the replica's drain leaves x behind.
+            # 3. The replica is asked, and x is on neither list.
+            has_become_complete = incomplete_slots and not completeness.incomplete
+            if page is None or not has_become_complete:
                 then(page, now)
             elif listing.rounds:
                 self.keys(listing, then, now)
             else:
                 then(None, now)
 
-        # A slot counts as incomplete if it was so at any moment from now on:
-        # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
-        # 2. Meanwhile a backfill brings x, and completes the slot.
-        # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
-        completeness = self._store.completeness
-        incomplete = set(completeness.incomplete)
-        loss_number = completeness.loss_number
-        self.read(listing, arrived, now)
+        self.read(listing, on_read, now)
+
+    def _slots_to_ask_replicas_for(self, listing: Listing, incomplete_slots: set[int]) -> list[int]:
+        """Return the page's slots in which a replica may have keys that were not listed here."""
+        doubtful_slots = incomplete_slots | self._store.completeness.partly_stored.keys()
+        if listing.prefix:  # a backfill has no prefix
+            doubtful_slots.update(listing.hidden)
+        if not doubtful_slots:
+            return []
+
+        first_slot = listing.first >> KEY_HASH_BITS
+        return [
+            slot
+            for slot in listing.slots
+            if slot >= first_slot and (slot << KEY_HASH_BITS) < listing.end
+            if slot in doubtful_slots and self._replicas.exist(slot)
+        ]
+
+    def _add_replica_keys(
+        self, listing: Listing, own_keys: list[bytes], slots: list[int], then: Listed, now: float
+    ) -> None:
+        """Ask the replicas for their keys in these slots, and pass the merged page to ``then``.
+
+        The callback gets None in place of the page if a replica did not answer.
+        """
+
+        def merge_pages(replica_page: _Page | None, now: float) -> None:
+            if replica_page is None:
+                then(None, now)
+                return
+
+            # The merged page is complete only as far as both lists are.
+            replica_keys, replica_end = replica_page
+            end = min(listing.end, replica_end)
+            unique_keys = dict.fromkeys(own_keys + replica_keys)
+            keys = [key for key in unique_keys if self._store.hashes.position_of(key) < end]
+            then((keys, end), now)
+
+        self._replicas.keys(
+            listing.prefix, slots, listing.first, merge_pages, now, most=listing.most
+        )
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
         """Return this node's keys for a page of a scan, or None if they cannot be known now.
 
-        The entries in a tier that is out of service are left out.
+        The entries in a tier that is out of service are left out, and their slots are added to
+        ``listing.hidden``. But if the listing may not skip such a tier, the result is None.
         """
         store = self._store
-        keys = []
-        is_hot_out = listing.hot and store.is_out(HOT)
-        if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
+        may_skip_failed_tiers = listing.gives_up
+        is_hot_out = bool(listing.hot) and store.is_out(HOT)
+        if not may_skip_failed_tiers and (is_hot_out or OUT in listing.fetched.values()):
             return None
-        if listing.unloaded and (not store.is_out(COLD) or not listing.gives_up):
+
+        may_skip_unloaded = may_skip_failed_tiers and store.is_out(COLD)
+        if listing.unloaded and not may_skip_unloaded:
             store.ledger_index.want(store.ledger_index.unloaded.intersection(listing.unloaded))
             return None
         listing.hidden.update(listing.unloaded)
-        slots = [slot for slot, _ in listing.hot]
-        hot_keys = [entry.key for _, entry in listing.hot]
-        positions = store.visible_positions(hot_keys, slots, now)
-        for (slot, entry), position in zip(listing.hot, positions, strict=True):
-            # Only its place now counts. While the page was read, the entry may have got a new
-            # expiry and been demoted, also by a drain that has closed hot since.
-            tier_index = HOT if position else store.tier_of(entry.key, slot, now)
-            if position or (tier_index != HOT and self._exists(entry.record, slot, now)):
-                keys.append(entry.key)
-            elif tier_index == HOT and is_hot_out:
-                listing.hidden.add(slot)
+
+        keys = self._existing_hot_keys(listing, now)
         for slot, address in listing.below:
             record = listing.fetched[address]
             if record is OUT:
                 listing.hidden.add(slot)
             elif record is None or isinstance(record, Unknown):
                 return None
-            elif record.key.startswith(listing.prefix) and self._exists(record, slot, now):
+            elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
                 keys.append(record.key)
-        return [*dict.fromkeys(keys)]  # a persistent entry may be in two places
 
-    def _exists(self, record: Record, slot: int, now: float) -> bool:
+        # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
+        return list(dict.fromkeys(keys))
+
+    def _existing_hot_keys(self, listing: Listing, now: float) -> list[bytes]:
+        """Return the keys that were in the hot tier when the page was chosen, and still exist.
+
+        If the hot tier is out of service, the slots of its entries are added to ``listing.hidden``.
+        """
+        store = self._store
+        is_hot_out = store.is_out(HOT)
+        slots = [slot for slot, _ in listing.hot]
+        hot_keys = [entry.key for _, entry in listing.hot]
+        positions = store.visible_positions(hot_keys, slots, now)
+
+        keys = []
+        for (slot, entry), position in zip(listing.hot, positions, strict=True):
+            if position:
+                keys.append(entry.key)
+                continue
+
+            # While the page was read, the entry may have got a new expiry and been demoted, even by
+            # a drain that has since closed the hot tier. So check where it is now.
+            if store.tier_of(entry.key, slot, now) != HOT:
+                if self._is_still_stored(entry.record, slot, now):
+                    keys.append(entry.key)
+            elif is_hot_out:
+                listing.hidden.add(slot)
+        return keys
+
+    def _is_still_stored(self, record: Record, slot: int, now: float) -> bool:
+        """Return whether some tier still has the record's key, and no prefix delete hides it."""
         is_cleared = self._store.is_cleared(record.key, slot, record.version)
         return not is_cleared and self._store.tier_of(record.key, slot, now) != GONE

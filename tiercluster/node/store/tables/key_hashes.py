@@ -1,4 +1,4 @@
-"""The hashes by which the index knows a key, and by which all nodes walk keys in the same order.
+"""Hashes keys for the index. All nodes use the same hashes, so they scan keys in the same order.
 
     key hash: hash of the namespace (39 bits) | hash of the key (24)
     check:    24 more bits of the key's hash
@@ -44,18 +44,22 @@ class KeyHashes:
         be found.
         """
         self.secret = secret
-        self._of_namespace = lru_cache(MAX_NAMESPACES)(partial(_of_namespace, secret))
+        self._hashing_for_namespace = lru_cache(MAX_NAMESPACES)(
+            partial(_hashing_for_namespace, secret)
+        )
 
     def hash_and_check(self, key: bytes) -> tuple[int, int]:
         """Return the hash by which the index sorts the key, and 24 more bits to tell keys apart."""
-        first_hash, hash_key = self._of_namespace(key[: 1 + key[0]])
-        hashed = hash_key(key)
-        return first_hash | hashed >> _TAG_SHIFT, hashed & _TAG_MASK
+        first_hash, hash_key = self._hashing_for_namespace(key[: 1 + key[0]])
+        digest = hash_key(key)
+        return first_hash | (digest >> _TAG_SHIFT), digest & _TAG_MASK
 
     def hash_of(self, key: bytes) -> int:
+        """Return the hash by which the index sorts the key."""
         return self.hash_and_check(key)[0]
 
     def fingerprint_of(self, key: bytes) -> int:
+        """Return a 63-bit hash of the key that also includes its extra check bits."""
         return fingerprint(*self.hash_and_check(key))
 
     def position_of(self, key: bytes) -> int:
@@ -64,7 +68,8 @@ class KeyHashes:
 
     def namespace_hash(self, key: bytes) -> int:
         """Return the hash of the key's namespace: the high bits of the key's hash in the index."""
-        return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
+        first_hash, _ = self._hashing_for_namespace(key[: 1 + key[0]])
+        return first_hash >> TAG_BITS
 
     def hash_range_of(self, prefix: bytes) -> range:
         """Return the range of key hashes in the prefix's namespace; all for an empty prefix."""
@@ -76,7 +81,9 @@ class KeyHashes:
 
 def namespace_of(prefix: bytes) -> bytes:
     """Return the encoded namespace with which a key or a prefix begins."""
-    return prefix and prefix[: 1 + prefix[0]]
+    if not prefix:
+        return prefix
+    return prefix[: 1 + prefix[0]]  # the first byte is the namespace's length
 
 
 def fingerprint(key_hash: int, check: int) -> int:
@@ -84,16 +91,19 @@ def fingerprint(key_hash: int, check: int) -> int:
     return key_hash ^ (check << TAG_BITS)
 
 
-def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
+def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
     """Return the lowest index hash in a namespace, and the hash function for its keys."""
 
-    def keyed(data: bytes) -> int:
+    def keyed_hash(data: bytes) -> int:
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
 
-    strong = keyed if secret else xxh3_64_intdigest
-    first_hash = strong(prefix) >> TAG_BITS + 1 << TAG_BITS
-    # XXH3 is much faster, but cursors may reveal its seed. So applications must not share one.
+    base_hash = keyed_hash if secret else xxh3_64_intdigest
+    namespace_hash = base_hash(prefix) >> (TAG_BITS + 1)  # 39 of the 64 bits
+    first_hash = namespace_hash << TAG_BITS
+
+    # XXH3 is much faster than BLAKE2, but scan cursors may reveal its seed. So each namespace has
+    # its own seed, and the namespaces that all applications share do not use XXH3 with a secret.
     if prefix in SHARED or not secret:
-        return first_hash, strong
-    seed = strong(prefix + b"seed")
+        return first_hash, base_hash
+    seed = base_hash(prefix + b"seed")
     return first_hash, lambda key: xxh3_64_intdigest(key, seed)

@@ -1,12 +1,14 @@
-"""The log on the disk as the shard knows it: which entries of which blocks are still alive.
+"""Tracks the blocks in the disk's log, and which of their entries are still alive.
 
-    oldest ....... hand ............................ end <-- written
+    oldest ....... clock hand ...................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
 
-The store knows a block by its *serial*, which counts blocks in the order in which they were
-written, and evicted. That is not the order of their numbers: large values overtake warm.
+The disk knows a block by its *serial*, which counts blocks in the order in which they were written,
+and are evicted. That is not the order of their *numbers*, which blocks get when they are created,
+because large values go to the disk without waiting in the warm tier.
 
-The *hand* is the clock hand of the CLOCK algorithm, which runs ahead of eviction.
+The *clock hand* (as in the CLOCK algorithm) runs ahead of eviction. A *segment* is a file of the
+log, which the disk evicts as a whole.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ class LogTable:
         oldest: The first serial that the store has not evicted; at least ``first``.
         clock_hand: The next block to scan for entries to save from eviction (`SecondChance`);
             between ``oldest`` and `end`.
-        ahead_bytes: The size of the blocks from the hand on.
+        ahead_bytes: The size of the blocks from the clock hand on.
         count: The number of live entries.
         has_leftovers: Whether the store may still have blocks from before `clear`.
         live: For each block, a bit for each entry that is alive.
@@ -57,6 +59,7 @@ class LogTable:
         self.ahead_bytes = 0
         self.count = 0
         self.has_leftovers = False
+
         self.live = array("Q")
         self.read = array("Q")
         self.stored = array("I")
@@ -65,35 +68,44 @@ class LogTable:
         self.large = array("Q")  # see `Block`
         self.large_shares = array("B")
         self.versions = array("Q")  # of each block's first entry
-        # By group: where the versions of each block begin, 0 if unknown; then the versions.
-        self._learnt: dict[int, array[int]] = {}
-        self._learnt_bytes = 0
-        # Runs of consecutive blocks lead from numbers to serials.
+
+        # One array for each group of GROUP_BLOCKS blocks. It starts with the offset at which each
+        # block's versions begin (0 if they are unknown), and the versions follow.
+        self._cached_versions: dict[int, array[int]] = {}
+        self._cached_version_bytes = 0
+
+        # Maps block numbers to serials, as runs of blocks in which both are consecutive.
         self.run_numbers = array("Q")
         self.run_serials = array("Q")
         self.run_sizes = array("I")
-        # Pairs of a serial and a size, the sizes falling. No segment of the store is larger than
-        # the first size, until that serial has been evicted.
+
+        # Pairs of a serial and a size, in order of decreasing size. No segment on the disk is
+        # larger than the first size, until that pair's serial has been evicted.
         self._segments: list[tuple[int, int]] = []
 
     @property
     def _columns(self) -> tuple[array[int], ...]:
+        """The arrays that have one item for each block."""
         sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
         return self.live, self.read, self.versions, *sizes
 
     @property
     def _runs(self) -> tuple[array[int], ...]:
+        """The arrays that have one item for each run of consecutive blocks."""
         return self.run_numbers, self.run_serials, self.run_sizes
 
     @property
     def end(self) -> int:
-        """The sequence number that the next block written to the disk log will get."""
+        """The serial that the next block written to the disk log will get."""
         return self.first + len(self.live)
 
     @property
     def table_bytes(self) -> int:
+        """The memory that this table takes."""
         columns = self._columns + self._runs
-        return sum([len(column) * column.itemsize for column in columns]) + self._learnt_bytes
+        return (
+            sum([len(column) * column.itemsize for column in columns]) + self._cached_version_bytes
+        )
 
     @property
     def lowest(self) -> int:
@@ -105,25 +117,35 @@ class LogTable:
     def position_of(self, number: int) -> int:
         """Return the block's position in this table; negative if it is not on the disk."""
         run = bisect_right(self.run_numbers, number) - 1
-        if run < 0 or (offset := number - self.run_numbers[run]) >= self.run_sizes[run]:
+        if run < 0:
+            return -1
+
+        offset = number - self.run_numbers[run]
+        if offset >= self.run_sizes[run]:
             return -1
         return self.run_serials[run] + offset - self.first
 
     def reserve(self, count: int) -> int:
-        """Allocate sequence numbers for ``count`` new blocks, and return the first.
+        """Allocate serials for ``count`` new blocks, and return the first.
 
-        If the write fails, the numbers are not used again.
+        If the write fails, the serials are not used again.
         """
         for column in self._columns:
             column.extend([0] * count)
-        size_bytes = min(_segment_bytes(self._budget.log_room), self._margin)
-        larger = [segment for segment in self._segments if segment[1] > size_bytes]
-        self._set_segments([*larger, (self.end - 1, size_bytes)])
+
+        # Record how large the segment with these blocks can be. That replaces all smaller bounds.
+        segment_bytes = min(_segment_bytes(self._budget.log_room), self._margin_bytes)
+        larger_segments = [
+            (serial, size) for serial, size in self._segments if size > segment_bytes
+        ]
+        self._set_segments([*larger_segments, (self.end - 1, segment_bytes)])
         return self.end - count
 
     def _set_segments(self, segments: list[tuple[int, int]]) -> None:
+        """Replace the bounds on the segments' sizes, and report the largest to the budget."""
         self._segments = segments
-        self._budget.note_segment(segments[0][1] if segments else 0)
+        _, largest_bytes = segments[0] if segments else (None, 0)
+        self._budget.note_segment(largest_bytes)
 
     def occupy(self, serial: int, size_bytes: int) -> None:
         """Count the disk space of a block that may have been written, even if its write timed out.
@@ -143,66 +165,90 @@ class LogTable:
         self.versions[position] = block.version
         self.large[position] = block.large
         self.large_shares[position] = block.large_share
-        self._count(position, block.live, 1)
+        self._update_live_totals(position, block.live, sign=1)
+
+        # Extend the run of the previous block number if that block was written just before this
+        # one.
         run = bisect_right(self.run_numbers, number)
-        if run and position and self.position_of(number - 1) == position - 1:
+        continues_run = run and position and self.position_of(number - 1) == position - 1
+        if continues_run:
             self.run_sizes[run - 1] += 1
         else:
-            for column, value in zip(self._runs, (number, serial, 1), strict=True):
-                column.insert(run, value)
+            self.run_numbers.insert(run, number)
+            self.run_serials.insert(run, serial)
+            self.run_sizes.insert(run, 1)
 
     def knows_versions(self, serial: int) -> bool:
-        return self.counts[serial - self.first] == 1 or self._learnt_at(serial) > 0
+        """Return whether the versions of all entries in this block are known without a read."""
+        return self.counts[serial - self.first] == 1 or self._cached_versions_offset(serial) > 0
 
-    def _learnt_at(self, serial: int) -> int:
-        group = self._learnt.get(serial // GROUP_BLOCKS)
+    def _cached_versions_offset(self, serial: int) -> int:
+        """Return where the block's versions begin in its group's array; 0 if they are unknown."""
+        group = self._cached_versions.get(serial // GROUP_BLOCKS)
         return group[serial % GROUP_BLOCKS] if group else 0
 
     def version_of(self, serial: int, ordinal: int) -> int:
         """Return the version of an entry on the disk, or 0 if it is not known."""
-        if start := self._learnt_at(serial):
-            return self._learnt[serial // GROUP_BLOCKS][start + ordinal]
-        return 0 if ordinal else self.versions[serial - self.first]
+        offset = self._cached_versions_offset(serial)
+        if offset:
+            return self._cached_versions[serial // GROUP_BLOCKS][offset + ordinal]
+        if ordinal == 0:  # the version of a block's first entry is always known
+            return self.versions[serial - self.first]
+        return 0
 
     def learn_versions(self, serial: int, versions: list[int]) -> None:
         """Cache the versions of a block's entries, until eviction or `forget_versions`."""
-        if serial < self.oldest or self._learnt_at(serial):
+        if serial < self.oldest or self._cached_versions_offset(serial):
             return
-        if (group := self._learnt.get(serial // GROUP_BLOCKS)) is None:
-            group = self._learnt[serial // GROUP_BLOCKS] = array("Q", (0,)) * GROUP_BLOCKS
-            self._learnt_bytes += GROUP_BLOCKS * group.itemsize
+
+        group_number = serial // GROUP_BLOCKS
+        group = self._cached_versions.get(group_number)
+        if group is None:
+            group = array("Q", (0,)) * GROUP_BLOCKS
+            self._cached_versions[group_number] = group
+            self._cached_version_bytes += GROUP_BLOCKS * group.itemsize
+
+        # The array starts with each block's offset, and the versions are appended after those.
         group[serial % GROUP_BLOCKS] = len(group)
         group.extend(versions)
-        self._learnt_bytes += len(versions) * group.itemsize
+        self._cached_version_bytes += len(versions) * group.itemsize
 
     def forget_versions(self, before: float = math.inf) -> None:
-        """Drop the cached entry versions of the blocks with sequence numbers below ``before``.
+        """Drop the cached entry versions of the blocks with serials below ``before``.
 
         Versions are cached in groups of GROUP_BLOCKS blocks, and only whole groups are dropped.
         """
-        for number in [known for known in self._learnt if (known + 1) * GROUP_BLOCKS <= before]:
-            group = self._learnt.pop(number)
-            self._learnt_bytes -= len(group) * group.itemsize
+        old_groups = [
+            number for number in self._cached_versions if (number + 1) * GROUP_BLOCKS <= before
+        ]
+        for number in old_groups:
+            group = self._cached_versions.pop(number)
+            self._cached_version_bytes -= len(group) * group.itemsize
 
     def release(self, position: int, bits: int) -> int:
         """Mark the block's entries in this bit mask as dead, and return how many were alive."""
-        if bits := self.live[position] & bits:
-            self.live[position] ^= bits
-            self._count(position, bits, -1)
-        return bits.bit_count()
+        live_bits = self.live[position] & bits
+        if live_bits:
+            self.live[position] ^= live_bits
+            self._update_live_totals(position, live_bits, sign=-1)
+        return live_bits.bit_count()
 
-    def _count(self, position: int, bits: int, sign: int) -> None:
+    def _update_live_totals(self, position: int, bits: int, sign: int) -> None:
         """Add the entries in a bit mask to the live totals, or subtract them if ``sign`` is -1.
 
         Sizes are estimates: a block's large entries count as equal in size, and so do the rest.
         """
-        large = self.large[position]
-        in_large = self.stored[position] * self.large_shares[position] // 256
-        each = (self.stored[position] - in_large) // (self.counts[position] - large.bit_count())
         self.count += sign * bits.bit_count()
-        size_bytes = (bits & ~large).bit_count() * each
-        if large:
-            size_bytes += (bits & large).bit_count() * (in_large // large.bit_count())
+
+        large_bits = self.large[position]
+        all_large_bytes = self.stored[position] * self.large_shares[position] // 256
+        small_count = self.counts[position] - large_bits.bit_count()
+        bytes_per_small_entry = (self.stored[position] - all_large_bytes) // small_count
+
+        size_bytes = (bits & ~large_bits).bit_count() * bytes_per_small_entry
+        if large_bits:
+            bytes_per_large_entry = all_large_bytes // large_bits.bit_count()
+            size_bytes += (bits & large_bits).bit_count() * bytes_per_large_entry
         self._budget.add_live(sign * size_bytes)
 
     def pass_to(self, serial: int) -> None:
@@ -222,29 +268,46 @@ class LogTable:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
         self.pass_to(oldest)
         positions = range(self.oldest - self.first, oldest - self.first)
-        count = sum([self.release(position, -1) for position in positions if self.live[position]])
+        live_count = 0
+        for position in positions:
+            if self.live[position]:
+                live_count += self.release(position, self.live[position])
         self.oldest = max(self.oldest, oldest)
-        self._trim(positions.stop > len(self.live) // DUE_SHARE)
-        return count
 
-    def _trim(self, with_columns: bool) -> None:
-        runs = zip(self.run_serials, self.run_sizes, strict=True)
-        count = len(self.run_sizes)
-        over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
+        # Deleting from the arrays is slow, so wait until many of their blocks have been evicted.
+        are_many_evicted = positions.stop > len(self.live) // DUE_SHARE
+        self._drop_evicted(with_columns=are_many_evicted)
+        return live_count
+
+    def _drop_evicted(self, with_columns: bool) -> None:
+        """Remove the runs and the segment bounds that describe only evicted blocks.
+
+        With ``with_columns``, also remove those blocks from the per-block arrays. That moves the
+        whole table in memory.
+        """
+        evicted_run_count = 0
+        for first_serial, block_count in zip(self.run_serials, self.run_sizes, strict=True):
+            if first_serial + block_count > self.oldest:
+                break
+            evicted_run_count += 1
         for column in self._runs:
-            del column[:over]
-        self._set_segments([segment for segment in self._segments if segment[0] >= self.oldest])
-        if with_columns:  # this moves the whole table
+            del column[:evicted_run_count]
+
+        self._set_segments(
+            [(serial, size) for serial, size in self._segments if serial >= self.oldest]
+        )
+
+        if with_columns:
             for column in self._columns:
                 del column[: self.oldest - self.first]
             self.first = self.oldest
-            self.forget_versions(self.oldest)
+            self.forget_versions(before=self.oldest)
 
     def clear(self) -> None:
         """Forget all blocks, because the store was emptied or is no longer trusted."""
         self.has_leftovers |= self.oldest < self.end
         self.oldest = self.clock_hand = self.end
-        self._trim(with_columns=True)
+        self._drop_evicted(with_columns=True)
         self.ahead_bytes = 0
         self.count = 0
         self._budget.reset_log(0, 0, self._budget.longest_write_bytes)
@@ -272,7 +335,7 @@ class LogTable:
     # --- a full log -------------------------------------------------------------------------------
 
     @property
-    def _margin(self) -> int:
+    def _margin_bytes(self) -> int:
         """An upper bound on the bytes of one write, and of a newly written segment."""
         room = self._budget.log_room
         return min(max(_segment_bytes(room), self._budget.longest_write_bytes), room // 8)
@@ -282,10 +345,10 @@ class LogTable:
         """The bytes of old blocks to scan for entries worth saving, before writes evict them."""
         # A segment keeps the size that it was given:
         # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
-        # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
-        # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
+        # 2. The clock hand keeps ahead by two segments of the new size, 8 MiB.
+        # 3. A write needs one byte, and the store evicts 64 MiB, with all their live entries.
         budget = self._budget
-        margin = self._margin
+        margin = self._margin_bytes
         lead_bytes = max(margin, budget.next_write_bytes) + max(margin, budget.old_segment_bytes)
         return self.ahead_bytes + lead_bytes - budget.log_room
 
@@ -295,7 +358,8 @@ class LogTable:
 
     @property
     def is_full(self) -> bool:
-        return self._budget.log_bytes + 2 * self._margin > self._budget.log_room
+        """Whether the log is within two writes of its size limit, counting dead entries too."""
+        return self._budget.log_bytes + 2 * self._margin_bytes > self._budget.log_room
 
     @property
     def is_crowded(self) -> bool:
@@ -305,15 +369,16 @@ class LogTable:
         """
         # A write above the margin needs room of its own. Otherwise:
         # 1. Half of the disk is alive, and warm's next block is as large as the other half.
-        # 2. The write waits for the hand, which moves live entries to the end and so frees nothing.
+        # 2. The write waits for the clock hand, which only moves live entries and frees nothing.
         # 3. The disk is rewritten for ever. Warm stays full, and a clean stop never ends.
         budget = self._budget
-        margin = self._margin
-        if budget.next_write_bytes > margin and not self.has_room(budget.next_write_bytes):
+        margin_bytes = self._margin_bytes
+        if budget.next_write_bytes > margin_bytes and not self.has_room(budget.next_write_bytes):
             return True
-        room = budget.log_room
-        most = min(room * CROWDED_SHARE, room - 3 * margin)
-        return budget.live_log_bytes >= most or budget.log_bytes > room
+
+        room_bytes = budget.log_room
+        max_live_bytes = min(room_bytes * CROWDED_SHARE, room_bytes - 3 * margin_bytes)
+        return budget.live_log_bytes >= max_live_bytes or budget.log_bytes > room_bytes
 
     @property
     def waits_for_clock_hand(self) -> bool:

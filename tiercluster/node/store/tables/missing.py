@@ -1,8 +1,8 @@
 """Tracks the valuable copies that this disk has lost, until it is known whether others exist.
 
-The key of a row that cannot be read is unknown, so such a row is remembered by its place in the
-index. Any change of its key ends the doubt, and so does a copy that arrives. `store/losses.py`
-judges what remains.
+The key of a row (a persistent entry in the ledger) that cannot be read is unknown, so such a row is
+remembered by its key hash. It stops counting as missing when its key changes, or a copy arrives.
+`store/losses.py` decides whether the remaining ones are lost for good.
 
 That needs a *known* slot (`Completeness`): one that was backfilled, or adopted or restored from the
 disk. If any other slot has nobody to fetch it from, it is *unaccounted*, and judged as a whole.
@@ -26,7 +26,7 @@ from .key_hashes import ALL_KEY_HASHES, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
-BLAME_S = 5.0  # for which a copy is taken for the cause of evictions
+BLAME_S = 5.0  # how long evictions are attributed to an incoming copy
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class Missing:
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
         """Record a large value's parts as missing, if the value is costly or often read.
 
-        The value's ``band`` decides that.
+        The value's ``band`` (computing time saved per byte, on a logarithmic scale) decides that.
         """
         if is_valuable(band) and len(self.parts) < MAX_MISSING:
             self.parts |= dict.fromkeys(parts, cause)
@@ -81,6 +81,7 @@ class Missing:
     # --- rows that cannot be read -----------------------------------------------------------------
 
     def note_row(self, slot: int, key_hash: int, worth: int, expires: float, cause: Loss) -> None:
+        """Record a persistent entry as missing, if it is costly or often read."""
         if is_valuable(band_in(worth)):
             self.slots[slot].single[key_hash] = cause, expires
 
@@ -94,11 +95,16 @@ class Missing:
 
     def note_changed(self, key: bytes, slot: int) -> None:
         """Stop counting a persistent entry as lost, as it was written, deleted or fetched again."""
-        if rows := self.slots.get(slot):
-            rows.single.pop(self._hashes.hash_of(key), None)
-            for index, worths in rows.ledgers:
-                if found := index.find(key, slot):
-                    worths.remove(slot << ROW_BITS | found[0])
+        missing_rows = self.slots.get(slot)
+        if not missing_rows:
+            return
+
+        missing_rows.single.pop(self._hashes.hash_of(key), None)
+        for index, worths in missing_rows.ledgers:
+            index_entry = index.find(key, slot)
+            if index_entry:
+                row_number, _ = index_entry
+                worths.remove((slot << ROW_BITS) | row_number)
 
     def note_cleared(self, prefix: bytes, slots: Iterable[int]) -> None:
         """Stop counting a namespace's persistent entries as lost, after a prefix delete in it.
@@ -119,21 +125,26 @@ class Missing:
 
         The second result is the number of records examined, by which the caller paces its work.
         """
-        rows = self.slots[slot]
-        found = [(cause, key_hash, expires) for key_hash, (cause, expires) in rows.single.items()]
-        searched = len(found)
-        for index, worths in rows.ledgers:
-            for key_hash, number, expires in index.entries(slot, ALL_KEY_HASHES):
-                searched += 1
-                worth = worths.get(slot << ROW_BITS | number)
-                if worth and is_valuable(band_in(worth)):
-                    found.append((Loss.GIVEN_UP, key_hash, expires))
-        causes = [
-            cause
-            for cause, key_hash, expires in found
-            if expires > now and key_hash >> TAG_BITS not in rows.cleared
+        missing_rows = self.slots[slot]
+        candidates = [
+            (cause, key_hash, expires) for key_hash, (cause, expires) in missing_rows.single.items()
         ]
-        return Counter(causes), searched
+        examined_count = len(candidates)
+
+        # Add the valuable entries of the ledgers that were discarded as a whole.
+        for index, worths in missing_rows.ledgers:
+            for key_hash, row_number, expires in index.entries(slot, ALL_KEY_HASHES):
+                examined_count += 1
+                worth = worths.get((slot << ROW_BITS) | row_number)
+                if worth and is_valuable(band_in(worth)):
+                    candidates.append((Loss.GIVEN_UP, key_hash, expires))
+
+        causes = Counter[Loss]()
+        for cause, key_hash, expires in candidates:
+            namespace_hash = key_hash >> TAG_BITS
+            if expires > now and namespace_hash not in missing_rows.cleared:
+                causes[cause] += 1
+        return causes, examined_count
 
     def lose_rows(self, slot: int, causes: Counter[Loss]) -> None:
         """Count a slot's missing entries as lost for good, by the result of `rows_in`."""
@@ -150,6 +161,7 @@ class Missing:
         """
         if now > self._copied_at + BLAME_S:
             self._copied_bytes = 0
+
         if is_offer:
             self._copied_bytes = max(self._copied_bytes, size_bytes)
         else:
@@ -166,12 +178,16 @@ class Missing:
         A full file system and incoming replicas force as many bytes of evictions as they take away.
         Further ones would have happened anyway.
         """
-        if self._yielded_bytes < self._budget.own_bytes - self._budget.limit:
+        shortage_bytes = self._budget.own_bytes - self._budget.limit
+        if self._yielded_bytes < shortage_bytes:
             self._yielded_bytes += size_bytes
             return is_valuable(band)
-        if self._copied_bytes > 0 and now <= self._copied_at + BLAME_S:
+
+        is_due_to_copy = self._copied_bytes > 0 and now <= self._copied_at + BLAME_S
+        if is_due_to_copy:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
+
         if is_valuable(band):
             self.excused += 1
         return False

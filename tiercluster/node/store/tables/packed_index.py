@@ -1,15 +1,17 @@
-"""The index of the packed entries: an index entry of 25 bytes for each, without its key.
+"""Maps keys to the addresses of their entries in compressed blocks, without storing the keys.
 
-    word:     hashes of the namespace and of the key; see `key_hashes.py`
-    location: the key's check (24 bits) | address (40)
+Each index entry takes 25 bytes:
+
+    key hash: hashes of the namespace and of the key; see `key_hashes.py`
+    location: the key's check (24 more bits of its hash) | address (40 bits)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
               UNCHECKED hides an index entry, as if it had expired, until its owner gives it a time
               again.
     size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
 
-A slot's index entries are sorted by word, so those of a namespace are neighbours. As in a B-tree,
-they are divided into *leaves*, which split when they are full. The key in the block is compared on
-every read: an index entry can be wrong about what is there, never about a value.
+A slot's index entries are sorted by key hash, so those of a namespace are neighbours. As in a
+B-tree, they are divided into *leaves*, which split when they are full. The key in the block is
+compared on every read, so a hash collision can never return another key's value.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import math
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -32,16 +34,16 @@ ADDRESS_BITS = 40
 INDEX_ENTRY_BYTES = 27  # includes the arrays' spare capacity
 LEAF_BYTES = 400
 MAX_LEAF_ENTRIES = 2048  # in a leaf: an insertion moves half of them
-SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
-SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
+SIZES_PER_DOUBLING = 11  # chosen so that the largest entry falls into the last size class
+SIZES = tuple(2 ** (size_class / SIZES_PER_DOUBLING) for size_class in range(256))
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
-_first = attrgetter("first")
+_first_hash_of = attrgetter("first")
 
 
 def size_of(size_bytes: int) -> int:
     """Return the size class of an entry: the index of the nearest size in SIZES."""
-    return round(SIZES_AN_OCTAVE * math.log2(size_bytes))
+    return round(SIZES_PER_DOUBLING * math.log2(size_bytes))
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +51,7 @@ class Leaf:
     """A run of index entries, sorted by key hash and stored as columns.
 
     Attributes:
-        first: The lowest key hash (word) that belongs in this leaf.
+        first: The lowest key hash that belongs in this leaf.
         earliest: A lower bound on the index entries' expiries.
     """
 
@@ -65,17 +67,25 @@ class Leaf:
         return self.key_hashes, self.locations, self.expiries, self.sizes
 
     def cut(self, start: int, stop: int) -> Leaf:
-        """Remove these index entries, and return them."""
+        """Remove the index entries from ``start`` up to ``stop``, and return them as a new leaf."""
         span = slice(start, stop)
-        columns = self.key_hashes[span], self.locations[span], self.expiries[span], self.sizes[span]
+        removed = Leaf(
+            first=self.key_hashes[start],
+            earliest=self.earliest,
+            key_hashes=self.key_hashes[span],
+            locations=self.locations[span],
+            expiries=self.expiries[span],
+            sizes=self.sizes[span],
+        )
         del self.key_hashes[span], self.locations[span], self.expiries[span], self.sizes[span]
-        return Leaf(columns[0][0], self.earliest, *columns)
+        return removed
 
     def shrink(self) -> None:
         """Reallocate the columns, to free the memory of removed index entries."""
-        for column in fields(self):
-            if isinstance(items := getattr(self, column.name), array):
-                setattr(self, column.name, items[:])
+        self.key_hashes = self.key_hashes[:]
+        self.locations = self.locations[:]
+        self.expiries = self.expiries[:]
+        self.sizes = self.sizes[:]
 
 
 class Picked(NamedTuple):
@@ -96,7 +106,7 @@ class PackedIndex:
     """Maps the hashes of keys to the addresses and expiries of their entries.
 
     Attributes:
-        leaves: By slot, in order. Each slot's first leaf begins at word 0.
+        leaves: By slot, in order. Each slot's first leaf begins at key hash 0.
         count: The number of index entries, including expired and hidden ones.
         shift_s: Converts the stored expiries, which may be from an earlier process, to this
             process's clock.
@@ -118,8 +128,8 @@ class PackedIndex:
 
         The missing high bits are inferred from the number of the newest block.
         """
-        highest = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
-        return highest - (highest - location & _ADDRESS_MASK)
+        highest_address = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
+        return highest_address - ((highest_address - location) & _ADDRESS_MASK)
 
     def _search(self, leaves: list[Leaf], key: bytes) -> tuple[Leaf, int, int, int, bool]:
         """Find where the key's index entry is, or would be inserted.
@@ -128,107 +138,134 @@ class PackedIndex:
             The leaf, the position in it, the key's two hashes, and whether the index entry exists.
         """
         key_hash, check = self._hashes.hash_and_check(key)
-        leaf = (
-            leaves[bisect_right(leaves, key_hash, key=_first) - 1] if len(leaves) > 1 else leaves[0]
-        )
+        if len(leaves) > 1:
+            leaf = leaves[bisect_right(leaves, key_hash, key=_first_hash_of) - 1]
+        else:
+            leaf = leaves[0]
+
+        # Several keys may share a hash. The check, in the location's high bits, tells them apart.
         key_hashes = leaf.key_hashes
-        at = bisect_left(key_hashes, key_hash)
-        while at < len(key_hashes) and key_hashes[at] == key_hash:
-            if leaf.locations[at] >> ADDRESS_BITS == check:
-                return leaf, at, key_hash, check, True
-            at += 1
-        return leaf, at, key_hash, check, False
+        position = bisect_left(key_hashes, key_hash)
+        while position < len(key_hashes) and key_hashes[position] == key_hash:
+            if leaf.locations[position] >> ADDRESS_BITS == check:
+                return leaf, position, key_hash, check, True
+            position += 1
+        return leaf, position, key_hash, check, False
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
         """Return the address and the expiry of the key's entry, or None if it is not indexed."""
-        if leaves := self.leaves.get(slot):
-            leaf, at, _, _, is_there = self._search(leaves, key)
-            if is_there:
-                return self.address(leaf.locations[at]), leaf.expiries[at] + self.shift_s
-        return None
+        leaves = self.leaves.get(slot)
+        if not leaves:
+            return None
+
+        leaf, position, _, _, exists = self._search(leaves, key)
+        if not exists:
+            return None
+        return self.address(leaf.locations[position]), leaf.expiries[position] + self.shift_s
 
     def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
         """Add the key's index entry, or change its address and its expiry."""
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
-        leaf, at, key_hash, check, is_there = self._search(leaves, key)
-        location = check << ADDRESS_BITS | address & _ADDRESS_MASK
-        expires = expires - self.shift_s
+        leaf, position, key_hash, check, exists = self._search(leaves, key)
+        location = (check << ADDRESS_BITS) | (address & _ADDRESS_MASK)
+        expires -= self.shift_s
         leaf.earliest = min(leaf.earliest, expires)
-        if is_there:
-            leaf.locations[at] = location
-            leaf.expiries[at] = expires
+
+        if exists:
+            leaf.locations[position] = location
+            leaf.expiries[position] = expires
             return
-        leaf.key_hashes.insert(at, key_hash)
-        leaf.locations.insert(at, location)
-        leaf.expiries.insert(at, expires)
-        leaf.sizes.insert(at, size_of(size_bytes))
+
+        leaf.key_hashes.insert(position, key_hash)
+        leaf.locations.insert(position, location)
+        leaf.expiries.insert(position, expires)
+        leaf.sizes.insert(position, size_of(size_bytes))
         self.count += 1
-        size = len(leaf.key_hashes)
-        if size > MAX_LEAF_ENTRIES and (
-            middle := bisect_left(leaf.key_hashes, leaf.key_hashes[size // 2])
-        ):
-            leaves.insert(bisect_right(leaves, key_hash, key=_first), leaf.cut(middle, size))
+
+        # Split a full leaf in the middle, but never between entries with the same hash.
+        length = len(leaf.key_hashes)
+        if length > MAX_LEAF_ENTRIES:
+            middle = bisect_left(leaf.key_hashes, leaf.key_hashes[length // 2])
+            if middle > 0:
+                next_leaf_index = bisect_right(leaves, key_hash, key=_first_hash_of)
+                leaves.insert(next_leaf_index, leaf.cut(middle, length))
 
     def remove(self, key: bytes, slot: int) -> int:
         """Remove the key's index entry and return its address; 0 if there is none."""
-        if leaves := self.leaves.get(slot):
-            leaf, at, _, _, is_there = self._search(leaves, key)
-            if is_there:
-                del leaf.key_hashes[at], leaf.expiries[at], leaf.sizes[at]
-                self.count -= 1
-                return self.address(leaf.locations.pop(at))
-        return 0
+        leaves = self.leaves.get(slot)
+        if not leaves:
+            return 0
+
+        leaf, position, _, _, exists = self._search(leaves, key)
+        if not exists:
+            return 0
+
+        del leaf.key_hashes[position], leaf.expiries[position], leaf.sizes[position]
+        self.count -= 1
+        return self.address(leaf.locations.pop(position))
 
     def pop(self, slot: int, key_hash: int, address: int) -> float:
         """Remove the entry at this address and return its expiry; UNCHECKED if there is none."""
         for leaf, start, stop in self._spans(slot, range(key_hash, key_hash + 1)):
-            for at in range(start, stop):
-                if self.address(leaf.locations[at]) == address:
+            for position in range(start, stop):
+                if self.address(leaf.locations[position]) == address:
                     self.count -= 1
-                    return leaf.cut(at, at + 1).expiries[0] + self.shift_s
+                    return leaf.cut(position, position + 1).expiries[0] + self.shift_s
         return UNCHECKED
 
     def entry_at(self, slot: int, address: int, key_hashes: range) -> tuple[Leaf, int] | None:
         """Return the leaf and position of the entry at this address; None if hidden or absent."""
         for leaf, start, stop in self._spans(slot, key_hashes):
-            for at, location in enumerate(leaf.locations[start:stop], start):
-                if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
-                    return leaf, at
+            for position, location in enumerate(leaf.locations[start:stop], start):
+                has_address = ((location - address) & _ADDRESS_MASK) == 0
+                if has_address and leaf.expiries[position] != UNCHECKED:
+                    return leaf, position
         return None
 
     def hide(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
         """Hide the entry with this address. Return False if it was hidden already, or absent."""
-        if found := self.entry_at(slot, address, key_hashes):
-            leaf, at = found
-            leaf.earliest = leaf.expiries[at] = UNCHECKED
-        return found is not None
+        leaf_and_position = self.entry_at(slot, address, key_hashes)
+        if leaf_and_position is None:
+            return False
+
+        leaf, position = leaf_and_position
+        leaf.expiries[position] = UNCHECKED
+        leaf.earliest = UNCHECKED
+        return True
 
     def adopt(self, leaves: Mapping[int, list[Leaf]], shift_s: float) -> None:
         """Take over the index of an earlier process. Other slots may follow by `load`."""
         self.shift_s = shift_s
         self.leaves.update(leaves)
-        self.count += sum(len(leaf.key_hashes) for of_slot in leaves.values() for leaf in of_slot)
+        for slot_leaves in leaves.values():
+            self.count += sum(len(leaf.key_hashes) for leaf in slot_leaves)
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
         """Load the index of a slot that is still empty, from serialized, sorted arrays."""
         if not columns:
             return
-        first = Leaf(earliest=UNCHECKED)
-        later = list[Leaf]()
-        for column, data in zip(first.columns, columns, strict=True):
+
+        first_leaf = Leaf(earliest=UNCHECKED)
+        for column, data in zip(first_leaf.columns, columns, strict=True):
             column.frombytes(data)
-        key_hashes = first.key_hashes
+        key_hashes = first_leaf.key_hashes
         self.count += len(key_hashes)
-        while len(key_hashes) > MAX_LEAF_ENTRIES and (
-            start := bisect_left(key_hashes, key_hashes[-MAX_LEAF_ENTRIES // 2])
-        ):
-            later.append(first.cut(start, len(key_hashes)))
-        self.leaves[slot] = [first, *reversed(later)]
+
+        # Cut half-full leaves off the end, but never between entries with the same hash.
+        later_leaves = []
+        while len(key_hashes) > MAX_LEAF_ENTRIES:
+            start = bisect_left(key_hashes, key_hashes[-MAX_LEAF_ENTRIES // 2])
+            if start == 0:
+                break
+            later_leaves.append(first_leaf.cut(start, len(key_hashes)))
+        self.leaves[slot] = [first_leaf, *reversed(later_leaves)]
 
     def _spans(self, slot: int, key_hashes: range) -> Iterator[tuple[Leaf, int, int]]:
+        """Yield each leaf with entries in this range of hashes, and their start and stop in it."""
         leaves = self.leaves.get(slot, [])
-        first = max(0, bisect_right(leaves, key_hashes.start, key=_first) - 1)
-        for leaf in leaves[first : bisect_left(leaves, key_hashes.stop, key=_first)]:
+        first_leaf = max(0, bisect_right(leaves, key_hashes.start, key=_first_hash_of) - 1)
+        end_leaf = bisect_left(leaves, key_hashes.stop, key=_first_hash_of)
+        for leaf in leaves[first_leaf:end_leaf]:
             start = bisect_left(leaf.key_hashes, key_hashes.start)
             stop = bisect_left(leaf.key_hashes, key_hashes.stop)
             if start < stop:
@@ -237,9 +274,9 @@ class PackedIndex:
     def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float]]:
         """Yield key hash, address and expiry for a range of hashes. The index must not change."""
         for leaf, start, stop in self._spans(slot, key_hashes):
-            for at in range(start, stop):
-                address = self.address(leaf.locations[at])
-                yield leaf.key_hashes[at], address, leaf.expiries[at] + self.shift_s
+            for position in range(start, stop):
+                address = self.address(leaf.locations[position])
+                yield leaf.key_hashes[position], address, leaf.expiries[position] + self.shift_s
 
     def pick(
         self, slot: int, key_hashes: range, address_bit: int, namespace: range
@@ -251,48 +288,62 @@ class PackedIndex:
         """
         for leaf, start, stop in self._spans(slot, key_hashes):
             locations = enumerate(leaf.locations[start:stop], start)
-            positions = {at for at, location in locations if location & address_bit}
-            first = bisect_left(leaf.key_hashes, namespace.start, start, stop)
-            positions.update(
-                range(first, bisect_left(leaf.key_hashes, namespace.stop, first, stop))
-            )
+            positions = {position for position, location in locations if location & address_bit}
+
+            namespace_start = bisect_left(leaf.key_hashes, namespace.start, start, stop)
+            namespace_stop = bisect_left(leaf.key_hashes, namespace.stop, namespace_start, stop)
+            positions.update(range(namespace_start, namespace_stop))
+
             yield Picked(
-                leaf.key_hashes[start], stop - start, self._entries_at(leaf, sorted(positions))
+                first_hash=leaf.key_hashes[start],
+                searched=stop - start,
+                entries=self._entries_at(leaf, sorted(positions)),
             )
 
     def _entries_at(self, leaf: Leaf, positions: list[int]) -> Iterator[tuple[int, int, float]]:
-        for at in positions:
+        """Yield the key hash, address and expiry of the entries at these positions of a leaf."""
+        for position in positions:
             yield (
-                leaf.key_hashes[at],
-                self.address(leaf.locations[at]),
-                leaf.expiries[at] + self.shift_s,
+                leaf.key_hashes[position],
+                self.address(leaf.locations[position]),
+                leaf.expiries[position] + self.shift_s,
             )
 
     def unexpired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
         """Return address, key hash and size class of the leaf's live entries in these ranges."""
-        return self._expiring(leaf, ranges, now - self.shift_s, math.inf)
+        return self._entries_expiring_between(leaf, ranges, now - self.shift_s, math.inf)
 
     def expired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
         """Like `unexpired`, but return the expired entries. Hidden ones are left out."""
-        now -= self.shift_s
-        return self._expiring(leaf, ranges, UNCHECKED, now) if leaf.earliest <= now else []
+        stored_now = now - self.shift_s
+        if leaf.earliest > stored_now:
+            return []
+        return self._entries_expiring_between(leaf, ranges, after=UNCHECKED, until=stored_now)
 
-    def _expiring(
+    def _entries_expiring_between(
         self, leaf: Leaf, ranges: Sequence[range], after: float, until: float
     ) -> list[tuple[int, int, int]]:
+        """Return address, key hash and size class of the entries that expire in a period.
+
+        Only the leaf's entries in these ranges of key hashes are considered. The period excludes
+        ``after`` and includes ``until``, both on the clock of the stored expiries.
+        """
         key_hashes = leaf.key_hashes
-        return [
-            (self.address(leaf.locations[at]), key_hashes[at], leaf.sizes[at])
-            for span in ranges
-            if (start := bisect_left(key_hashes, span.start)) < len(key_hashes)
-            and key_hashes[start] < span.stop
-            for at in range(start, bisect_left(key_hashes, span.stop))
-            if after < leaf.expiries[at] <= until
-        ]
+        entries = []
+        for hash_range in ranges:
+            start = bisect_left(key_hashes, hash_range.start)
+            if start == len(key_hashes) or key_hashes[start] >= hash_range.stop:
+                continue
+
+            for position in range(start, bisect_left(key_hashes, hash_range.stop)):
+                if after < leaf.expiries[position] <= until:
+                    address = self.address(leaf.locations[position])
+                    entries.append((address, key_hashes[position], leaf.sizes[position]))
+        return entries
 
     def doubt(self, slot: int) -> None:
         """Hide the slot's entries as possibly outdated, by setting their expiry to UNCHECKED."""
@@ -313,26 +364,29 @@ class PackedIndex:
     def confirm(self, slot: int, key_hashes: range, expiries: Mapping[int, float]) -> None:
         """Unhide entries in this range of key hashes, by setting the expiries given by address."""
         for leaf, start, stop in self._spans(slot, key_hashes):
-            for at in range(start, stop):
-                if (expires := expiries.get(self.address(leaf.locations[at]))) is not None:
-                    leaf.expiries[at] = expires - self.shift_s
-                    leaf.earliest = min(leaf.earliest, leaf.expiries[at])
+            for position in range(start, stop):
+                expires = expiries.get(self.address(leaf.locations[position]))
+                if expires is not None:
+                    leaf.expiries[position] = expires - self.shift_s
+                    leaf.earliest = min(leaf.earliest, leaf.expiries[position])
 
     def cut(self, slot: int, key_hashes: range) -> list[Leaf]:
         """Remove the index entries in this range at once, and return them."""
         if key_hashes == ALL_KEY_HASHES:
-            gone = self.leaves.pop(slot, [])
+            removed_leaves = self.leaves.pop(slot, [])
         else:
-            gone = [leaf.cut(start, stop) for leaf, start, stop in self._spans(slot, key_hashes)]
-        self.count -= sum([len(leaf.key_hashes) for leaf in gone])
-        return gone
+            removed_leaves = [
+                leaf.cut(start, stop) for leaf, start, stop in self._spans(slot, key_hashes)
+            ]
+        self.count -= sum([len(leaf.key_hashes) for leaf in removed_leaves])
+        return removed_leaves
 
     def prune(
         self,
         slot: int,
         leaf: Leaf,
-        before: float,
-        sure: range,
+        expired_before: float,
+        existing_blocks: range,
         is_dead: Callable[[int], bool],
         spares_unchecked: bool = False,
     ) -> list[int]:
@@ -341,26 +395,40 @@ class PackedIndex:
         Args:
             slot: The leaf's slot.
             leaf: The leaf to prune.
-            before: Index entries that have expired by this time are removed.
-            sure: The numbers of blocks whose index entries are known not to be dead.
+            expired_before: Index entries that have expired by this time are removed.
+            existing_blocks: The numbers of blocks whose index entries are known not to be dead.
             is_dead: Tells whether the entry at any other address is dead.
             spares_unchecked: Do not treat hidden index entries as expired.
         """
-        before -= self.shift_s
-        first = sure.start * MAX_ENTRIES
-        size = len(sure) * MAX_ENTRIES
-        index_entries = enumerate(zip(leaf.locations, leaf.expiries, strict=True))
-        gone = [
-            at
-            for at, (location, expires) in index_entries
-            if (expires <= before and not (spares_unchecked and expires == UNCHECKED))
-            or (location - first & _ADDRESS_MASK >= size and is_dead(self.address(location)))
-        ]
-        addresses = [self.address(leaf.locations[at]) for at in gone]
-        for at in reversed(gone):
-            del leaf.key_hashes[at], leaf.locations[at], leaf.expiries[at], leaf.sizes[at]
-        self.count -= len(gone)
+        expired_before -= self.shift_s
+        first_address = existing_blocks.start * MAX_ENTRIES
+        address_count = len(existing_blocks) * MAX_ENTRIES
+
+        doomed_positions = []
+        for position, (location, expires) in enumerate(
+            zip(leaf.locations, leaf.expiries, strict=True)
+        ):
+            is_expired = expires <= expired_before and not (
+                spares_unchecked and expires == UNCHECKED
+            )
+            # Hot path: this range check avoids a call of `is_dead` for most entries.
+            may_be_dead = ((location - first_address) & _ADDRESS_MASK) >= address_count
+            if is_expired or (may_be_dead and is_dead(self.address(location))):
+                doomed_positions.append(position)
+
+        addresses = [self.address(leaf.locations[position]) for position in doomed_positions]
+        for position in reversed(doomed_positions):
+            del (
+                leaf.key_hashes[position],
+                leaf.locations[position],
+                leaf.expiries[position],
+                leaf.sizes[position],
+            )
+        self.count -= len(doomed_positions)
         leaf.earliest = min(leaf.expiries, default=math.inf)
-        if leaf.first and not leaf.key_hashes:
+
+        # An empty leaf is removed, except for the slot's first one, which begins at hash 0.
+        if leaf.first != 0 and not leaf.key_hashes:
             self.leaves[slot].remove(leaf)
+        return addresses
         return addresses

@@ -1,6 +1,7 @@
-"""The disk space of the cold tier, and how the log, the ledger and the part files share it.
+"""Divides the cold tier's disk space among ordinary entries, persistent entries and large values.
 
-All three count against one `limit`. Ledger rows and parts of large values are ranked together for
+Ordinary entries are in the *log*, persistent entries are rows of the *ledger*, and large values are
+stored as *parts*. All three count against one `limit`. Rows and parts are ranked together for
 eviction (`ranking.py`). Either they or the log may fill the tier. The log can claim half of the
 space that valuable rows and parts leave, and at least a fifth of the tier.
 
@@ -50,7 +51,9 @@ def highest_evicted(band: int, evicts: int) -> int:
         band: The band of the incoming replica.
         evicts: `Evicts.CHEAP` or `Evicts.LESSER`.
     """
-    return highest_lesser(min(band, MUCH_LESS) if evicts == Evicts.CHEAP else band)
+    if evicts == Evicts.CHEAP:
+        band = min(band, MUCH_LESS)
+    return highest_lesser(band)
 
 
 class DiskBudget:
@@ -83,23 +86,28 @@ class DiskBudget:
         self.largest = capacity_bytes // LARGEST_SHARE
         self.headroom_bytes = MAX_HEADROOM_BYTES
         self.ranking = Ranking()
+
         self.log_bytes = 0
         self.live_log_bytes = 0
         self.next_write_bytes = 0
         self.longest_write_bytes = 0
         self.segment_bytes = 0
+
         self.ledger_bytes = 0
         self.pending_bytes = 0
         self.file_bytes = 0
         self.largest_value_bytes = 0
         self.wanted_bytes = 0
-        self._wanting_bytes = 0  # of the waiting part's whole value
-        self._largest_newcomer = 0, 0  # the stamp and the size of a large value
+        self._waiting_value_bytes = (
+            0  # the size of the whole value that the waiting part belongs to
+        )
+        self._largest_newcomer = 0, 0  # the stamp and the size of the largest recent value
+
         self.own_bytes = capacity_bytes  # as configured
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
-        self._lent = 0  # the capacity that the present loan allows
-        self._max_lent = 0  # the most that any loan has allowed
-        self._borrowed = 0  # the capacity that the last `borrow` reached within the loan
+        self._loan_limit = 0  # the capacity that the present loan allows
+        self._highest_loan_limit = 0  # the most that any loan has allowed
+        self._borrowed_capacity = 0  # the capacity that the last `borrow` reached within the loan
 
     @property
     def is_shrunk(self) -> bool:
@@ -170,8 +178,8 @@ class DiskBudget:
         Args:
             max_bytes: The highest capacity allowed. 0 ends this loan.
         """
-        self._lent = max_bytes
-        self._max_lent = max(max_bytes, self._max_lent)
+        self._loan_limit = max_bytes
+        self._highest_loan_limit = max(max_bytes, self._highest_loan_limit)
         self.borrow()
 
     def restored(self) -> None:
@@ -180,20 +188,23 @@ class DiskBudget:
         The upper bound is the largest size that `lend` has ever allowed, even if that allowance has
         ended.
         """
-        self.capacity = max(self.capacity, min(self._max_lent, self.used_bytes))
+        self.capacity = max(self.capacity, min(self._highest_loan_limit, self.used_bytes))
 
     def borrow(self, more_bytes: int = 0) -> None:
         """Raise the capacity to fit the content plus ``more_bytes``, as far as `lend` allows."""
-        if self.capacity < self._borrowed:  # the disk was full
-            self._lent = 0
-        if self._lent:
-            self.capacity = max(self.capacity, min(self._lent, 2 * (self.used_bytes + more_bytes)))
-        self._borrowed = min(self.capacity, self._lent)
+        was_disk_full = self.capacity < self._borrowed_capacity  # a full disk lowers the capacity
+        if was_disk_full:
+            self._loan_limit = 0
+
+        if self._loan_limit:
+            wanted_capacity = 2 * (self.used_bytes + more_bytes)
+            self.capacity = max(self.capacity, min(self._loan_limit, wanted_capacity))
+        self._borrowed_capacity = min(self.capacity, self._loan_limit)
 
     @property
     def is_in_debt(self) -> bool:
         """Whether the capacity is still raised, though the permission for that (`lend`) ended."""
-        return self.capacity > self.own_bytes and not self._lent
+        return self.capacity > self.own_bytes and not self._loan_limit
 
     def repay(self) -> None:
         """Lower a temporarily raised capacity by one step toward the configured size.
@@ -201,9 +212,9 @@ class DiskBudget:
         Call this only while the log is idle: all dead entries are released, the entries saved from
         eviction are on the disk again, and no more are due to be saved.
         """
-        # The limit sinks only as far as the store has shrunk, so each step is that of a full
-        # disk: the hand moves the live entries of one segment, and a write evicts it. Lowering
-        # the limit in one step would evict the oldest blocks with all their live entries.
+        # The capacity is lowered only as far as the content has shrunk. Each step then works as on
+        # a full disk: the clock hand moves the live entries of one segment, and a write evicts it.
+        # Lowering it in one step would evict the oldest blocks with all their live entries.
         self.capacity = max(self.own_bytes, min(self.capacity, self.used_bytes))
 
     # --- the shares of the log, the ledger and parts ----------------------------------------------
@@ -229,7 +240,7 @@ class DiskBudget:
             value_bytes: The size of its large value on this disk, including this part.
         """
         self.wanted_bytes = size_bytes
-        self._wanting_bytes = value_bytes
+        self._waiting_value_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
         """Return the disk space that is reserved for the log of ordinary, non-persistent entries.
@@ -239,13 +250,17 @@ class DiskBudget:
                 take most of the log's share.
         """
         limit = self.limit
-        needed = self._log_needs
-        share = limit // NEWCOMERS_SHARE
-        if needed > share:
-            share = max(share, (limit - self.valuable_bytes) // 2)
-        largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
-        beside = limit - largest - min(self.ledger_bytes, self.least_bytes)
-        return min(needed, share, max(beside, self.least_bytes))
+        needed_bytes = self._log_needed_bytes
+
+        # The log gets a fixed share, or, if it needs more, half of what valuable data leaves free.
+        share_bytes = limit // NEWCOMERS_SHARE
+        if needed_bytes > share_bytes:
+            share_bytes = max(share_bytes, (limit - self.valuable_bytes) // 2)
+
+        # The largest value must still fit, beside a minimal ledger.
+        largest_value_bytes = max(value_bytes, self.largest_value_bytes, self._waiting_value_bytes)
+        remaining_bytes = limit - largest_value_bytes - min(self.ledger_bytes, self.least_bytes)
+        return min(needed_bytes, share_bytes, max(remaining_bytes, self.least_bytes))
 
     @property
     def least_bytes(self) -> int:
@@ -257,11 +272,12 @@ class DiskBudget:
         return min(self.segment_bytes, self.log_bytes) if self.segment_bytes else 0
 
     @property
-    def _log_needs(self) -> int:
+    def _log_needed_bytes(self) -> int:
+        """The disk space that the log needs in order to keep all its live entries."""
         live_bytes = self.live_log_bytes + self.next_write_bytes
-        needed = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
-        # The hand keeps two segments ahead. With less room it would move the entries for ever.
-        return int(needed) + self.old_segment_bytes + self.limit // DUE_SHARE // 2
+        needed_bytes = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
+        # The clock hand stays two segments ahead. With less room it would move entries for ever.
+        return int(needed_bytes) + self.old_segment_bytes + self.limit // DUE_SHARE // 2
 
     @property
     def log_target(self) -> int:
@@ -347,8 +363,9 @@ class DiskBudget:
             return False
         if evicts > Evicts.LESSER or size_bytes <= self._free_bytes:
             return True
-        highest = highest_evicted(band, evicts)
-        return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest)
+
+        highest_band = highest_evicted(band, evicts)
+        return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest_band)
 
     def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Return whether an incoming replica would use up the space reserved for new writes.
@@ -376,17 +393,21 @@ class DiskBudget:
         stamp, value_bytes = self._largest_newcomer
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
-    def _room_up_to(self, highest: int) -> int:
+    def _room_up_to(self, highest_band: int) -> int:
         """Return the bytes that are free, or can be freed by evicting up to this band."""
-        row_bytes = self.ranking.rows.up_to(highest)
-        part_bytes = self.ranking.parts.up_to(highest)
-        # Newcomers are not evicted, and any of the lesser values may be one. As rows they may take
-        # more room than their bytes, and so may a single large value.
-        new_bytes = self.limit // NEWCOMERS_SHARE
-        new_row_bytes = min(row_bytes, new_bytes)
-        as_rows = self.room_of_rows(new_row_bytes) + new_bytes - new_row_bytes
-        kept_bytes = max(new_bytes, as_rows, min(self._largest_newcomer_bytes, part_bytes))
-        return self._free_bytes + max(self._bytes_up_to(highest) - kept_bytes, 0)
+        row_bytes = self.ranking.rows.up_to(highest_band)
+        part_bytes = self.ranking.parts.up_to(highest_band)
+
+        # Recently written values are not evicted, and may all be in these bands. They may take more
+        # than their nominal share of the disk if they are rows, or if one of them is very large.
+        recent_bytes = self.limit // NEWCOMERS_SHARE
+        recent_row_bytes = min(row_bytes, recent_bytes)
+        recent_disk_bytes = self.room_of_rows(recent_row_bytes) + recent_bytes - recent_row_bytes
+        protected_bytes = max(
+            recent_bytes, recent_disk_bytes, min(self._largest_newcomer_bytes, part_bytes)
+        )
+
+        return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)
 
     def extra_room(self, band: int) -> int:
         """Return the bytes that can be written before copies held for absent nodes must go.
@@ -394,8 +415,9 @@ class DiskBudget:
         The result applies to such copies in this ``band`` (`extra_copies.py`). They never displace
         a very costly value, and a costly one only if its priority is much lower.
         """
-        precious = self.ranking.rows.precious + self.ranking.parts.precious
-        return self._room_up_to(highest_lesser(min([max(band, MUCH_LESS), *precious])))
+        precious_bands = self.ranking.rows.precious + self.ranking.parts.precious
+        lowest_protected_band = min([max(band, MUCH_LESS), *precious_bands])
+        return self._room_up_to(highest_lesser(lowest_protected_band))
 
     @property
     def margin_bytes(self) -> int:
@@ -427,12 +449,14 @@ class DiskBudget:
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """
-        is_smaller = their_limit < self.limit - 2 * self.least_bytes
+        is_larger_disk = their_limit < self.limit - 2 * self.least_bytes
         is_worth_keeping = is_valuable(band) and self.spare_bytes > self.least_bytes
-        if is_smaller and (is_short or is_worth_keeping):
+        if is_larger_disk and (is_short or is_worth_keeping):
             return False
-        spare_bytes = max(self._free_bytes, 0) if is_smaller else 0
-        return spare_bytes + self._bytes_up_to(band - MUCH_LESS) < self.limit // SPARE_SHARE
+
+        free_bytes = max(self._free_bytes, 0) if is_larger_disk else 0
+        low_priority_bytes = self._bytes_up_to(band - MUCH_LESS)
+        return free_bytes + low_priority_bytes < self.limit // SPARE_SHARE
 
     @property
     def standing(self) -> tuple[int, bool]:
@@ -442,7 +466,8 @@ class DiskBudget:
         same values (`follows`). The limit is given as 0 while the tier is shrunk after a failed
         write.
         """
-        return 0 if self.is_shrunk else self.limit, self.is_short
+        reported_limit = 0 if self.is_shrunk else self.limit
+        return reported_limit, self.is_short
 
 
 class WholeDisk:

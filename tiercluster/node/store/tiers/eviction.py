@@ -1,4 +1,8 @@
-"""Which entry a full tier evicts next: S3-FIFO over numbered positions."""
+"""Chooses which entry the hot tier evicts next, using the S3-FIFO algorithm.
+
+S3-FIFO keeps new entries in a small queue, and those that were read in a main queue. *Ghosts* are
+the hashes of recently evicted keys.
+"""
 
 from __future__ import annotations
 
@@ -36,57 +40,64 @@ class Ghosts:
     newer key may displace an older one.
     """
 
-    __slots__ = ("_now", "_reach", "_table", "count")
+    __slots__ = ("_eviction_count", "_max_age", "_table", "count")
 
     def __init__(self) -> None:
         self._table = array("Q", bytes(8 * MIN_GHOSTS))
-        self._now = 0  # evictions so far
-        self._reach = 0  # a key is forgotten after this many further evictions
+        self._eviction_count = 0  # evictions so far
+        self._max_age = 0  # a key is forgotten after this many further evictions
         self.count = 0  # an upper bound on the number of remembered keys
 
     def pop(self, key: bytes) -> bool:
-        """Remove the key; True if it was here."""
-        if not self._reach:
+        """Forget a key, and return whether it was among the recently evicted ones."""
+        if not self._max_age:
             return False
-        tag = xxh3_64_intdigest(key) >> 32
+
+        key_hash = xxh3_64_intdigest(key) >> 32
         table = self._table
-        first = tag * WAYS & len(table) - 1
-        for place in range(first, first + WAYS):
-            if table[place] >> 32 == tag and self._age(table[place]) < self._reach:
-                table[place] = 0
+        bucket_start = (key_hash * WAYS) & (len(table) - 1)  # the table's length is a power of two
+        for index in range(bucket_start, bucket_start + WAYS):
+            ghost = table[index]  # the hash in the high 32 bits, the time in the low 32
+            if ghost >> 32 == key_hash and self._age(ghost) < self._max_age:
+                table[index] = 0
                 self.count = max(0, self.count - 1)
                 return True
         return False
 
     def _age(self, ghost: int) -> int:
-        return self._now - ghost & _TIME_MASK
+        """Return how many keys have been evicted since this one."""
+        return (self._eviction_count - ghost) & _TIME_MASK
 
-    def remember(self, key: bytes, most: float) -> None:
-        """Remember a key, keeping about ``most`` keys in total."""
-        self._reach = int(min(most, MAX_GHOSTS))
-        if 2 * self._reach > len(self._table):
-            # Rehashing would take up to a second. This puts each ghost into both sets that it may
-            # belong to now. In the wrong one it is never found, and ages until it is replaced.
+    def remember(self, key: bytes, max_keys: float) -> None:
+        """Remember a key, keeping about ``max_keys`` keys in total."""
+        self._max_age = int(min(max_keys, MAX_GHOSTS))
+        if 2 * self._max_age > len(self._table):
+            # Rehashing would take up to a second. Repeating the table puts each ghost into both
+            # buckets that it may now belong to. The wrong copy is never found, and ages out.
             self._table *= 2
-        elif len(self._table) > max(16 * self._reach, MIN_GHOSTS):
-            del self._table[len(self._table) // 2 :]  # the others keep their places
-        self._now += 1
-        self._put(xxh3_64_intdigest(key) >> 32 << 32 | self._now & _TIME_MASK)
-        self.count = min(self.count + 1, self._reach)
+        elif len(self._table) > max(16 * self._max_age, MIN_GHOSTS):
+            del self._table[len(self._table) // 2 :]  # the remaining ghosts stay in their buckets
 
-    def _put(self, ghost: int) -> None:
+        self._eviction_count += 1
+        key_hash = xxh3_64_intdigest(key) >> 32
+        self._insert((key_hash << 32) | (self._eviction_count & _TIME_MASK))
+        self.count = min(self.count + 1, self._max_age)
+
+    def _insert(self, ghost: int) -> None:
         """Store an evicted key's hash and timestamp, replacing the oldest item in its bucket."""
         table = self._table
-        now = self._now
-        first = (ghost >> 32) * WAYS & len(table) - 1
-        oldest = first
-        highest = -1
-        for place in range(first, first + WAYS):
-            age = now - table[place] & _TIME_MASK
-            if age > highest:
-                oldest = place
-                highest = age
-        table[oldest] = ghost
+        now = self._eviction_count
+        key_hash = ghost >> 32
+        bucket_start = (key_hash * WAYS) & (len(table) - 1)  # the table's length is a power of two
+
+        oldest_index = bucket_start
+        highest_age = -1
+        for index in range(bucket_start, bucket_start + WAYS):
+            age = (now - table[index]) & _TIME_MASK
+            if age > highest_age:
+                oldest_index = index
+                highest_age = age
+        table[oldest_index] = ghost
 
 
 class S3Fifo:
@@ -109,21 +120,26 @@ class S3Fifo:
     """
 
     def __init__(self) -> None:
-        self._share = SMALL_SHARE
-        self._ghosts = Ghosts(), Ghosts()
+        """Create the empty queues, whose sentinels take the first _QUEUES positions."""
+        self._small_share = SMALL_SHARE  # the small queue's share of a size class's bytes
+        self._ghosts = Ghosts(), Ghosts()  # of the small and of the main queues
+        self._added_bytes = 0  # the total ever added, which is the clock by which entries age
+
+        # These are indexed by position. `_older` and `_newer` link the entries of each queue.
         self.keys = [b""] * _QUEUES
         self.freq = bytearray(_QUEUES)
         self._queues = bytearray(_QUEUES)
         self._costs = array("I", (0,)) * _QUEUES
-        self._added_bytes = 0  # ever; the clock by which entries age
         self._aged_from = array("Q", (0,)) * _QUEUES
         self._older = list(range(_QUEUES))
         self._newer = list(range(_QUEUES))
+
         self.pinned: set[int] = set()  # positions
         self._queue_bytes = [0] * _QUEUES
         self._lengths = [0] * _QUEUES
         self._free = array("I")  # the unused positions
-        self.count = self.size_bytes = 0
+        self.count = 0
+        self.size_bytes = 0
 
     def add(self, key: bytes, cost: int, proven: bool = False) -> int:
         """Add an entry, and return its position.
@@ -140,34 +156,42 @@ class S3Fifo:
         self._costs[position] = cost
         self.freq[position] = 0
         self._aged_from[position] = self._added_bytes
-        self._push(position, _MAIN if self._was_here(key) or proven else _SMALL)
+
+        skips_probation = self._was_recently_evicted(key) or proven
+        self._push(position, _MAIN if skips_probation else _SMALL)
         self.count += 1
         self.size_bytes += cost
         self._added_bytes += cost
         return position
 
     def _grow(self) -> None:
-        first = len(self.keys)
+        """Allocate MORE_POSITIONS further positions, and add them to the free list."""
+        first_position = len(self.keys)
         zeros = [0] * MORE_POSITIONS
         self.keys += [b""] * MORE_POSITIONS
         columns = self.freq, self._queues, self._costs, self._aged_from, self._older, self._newer
         for column in columns:
             column.extend(zeros)
-        self._free.extend(reversed(range(first, first + MORE_POSITIONS)))
+        self._free.extend(reversed(range(first_position, first_position + MORE_POSITIONS)))
 
-    def _was_here(self, key: bytes) -> bool:
-        small, main = self._ghosts
-        if small.pop(key):
-            self._learn(max(1.0, main.count / (small.count + 1)))
+    def _was_recently_evicted(self, key: bytes) -> bool:
+        """Return whether the key was evicted recently. If so, enlarge the queue that evicted it.
+
+        As in ARC, the step is larger when that queue has fewer ghosts than the other.
+        """
+        small_ghosts, main_ghosts = self._ghosts
+        if small_ghosts.pop(key):
+            self._adjust_small_share(max(1.0, main_ghosts.count / (small_ghosts.count + 1)))
             return True
-        if main.pop(key):
-            self._learn(-max(1.0, small.count / (main.count + 1)))
+        if main_ghosts.pop(key):
+            self._adjust_small_share(-max(1.0, small_ghosts.count / (main_ghosts.count + 1)))
             return True
         return False
 
-    def _learn(self, entries: float) -> None:
-        share = self._share + entries / max(self.count, 1)
-        self._share = min(max(share, MIN_SHARE), MAX_SHARE)
+    def _adjust_small_share(self, entries: float) -> None:
+        """Grow the small queue's share by this many entries, or shrink it if they are negative."""
+        share = self._small_share + entries / max(self.count, 1)
+        self._small_share = min(max(share, MIN_SHARE), MAX_SHARE)
 
     def hit(self, position: int) -> None:
         """Count a read of the entry."""
@@ -192,6 +216,7 @@ class S3Fifo:
         self.pinned.add(position)
 
     def unpin(self, position: int) -> None:
+        """Return a pinned entry to the main queue, as its newest entry."""
         self._unlink(position)
         self._push(position, _MAIN)
         self._aged_from[position] = self._added_bytes
@@ -206,6 +231,7 @@ class S3Fifo:
         self._costs[position] += more_bytes
         self._queue_bytes[queue] += more_bytes
         self.size_bytes += more_bytes
+
         if was_bulky != (self._costs[position] > BULKY_BYTES):
             self._unlink(position)
             self._push(position, _SMALL)
@@ -215,9 +241,11 @@ class S3Fifo:
     def replace(self, key: bytes, position: int) -> None:
         """Swap the entry's key and position for equal objects, to defragment memory."""
         self.keys[position] = key
-        self._newer[self._older[position]] = self._older[self._newer[position]] = position
+        self._newer[self._older[position]] = position
+        self._older[self._newer[position]] = position
 
     def remove(self, position: int) -> None:
+        """Remove an entry from its queue, and free its position."""
         self._unlink(position)
         self.keys[position] = b""
         self._older[position] = self._newer[position] = 0
@@ -227,22 +255,23 @@ class S3Fifo:
 
     def victim(self) -> int:
         """Return the next position to evict, or 0. The caller must `remove` or `pin` it next."""
-        freq = self.freq
-        # Each turn moves an entry from small to main, or uses up one of its second chances.
+        read_counts = self.freq
+        # Each iteration moves an entry to the main queue, or uses up one of its second chances.
         while self.count:
             queue = self._next_queue()
-            position = self._newer[queue]
+            position = self._newer[queue]  # the list is circular, so this is the oldest entry
             is_new = self.is_new(position)
-            if not freq[position]:
+            if not read_counts[position]:
                 if queue not in _PINNED:
                     ghosts = self._ghosts[_SMALL if is_new else _MAIN]
                     ghosts.remember(self.keys[position], (self.count - 1) * GHOST_SHARE)
                 return position
-            freq[position] = 0 if is_new else freq[position] - 1
+
+            read_counts[position] = 0 if is_new else read_counts[position] - 1
             self._unlink(position)
             self._push(position, _MAIN)
-            # A stream that was read once moves to the main queue all at once. If that made it
-            # young again, the other size class would have to evict.
+            # Many bulky entries that were each read once may move to the main queue together. If
+            # that reset their age, the other size class would have to evict.
             if queue != _BULKY + _SMALL:
                 self._aged_from[position] = self._added_bytes
         return 0
@@ -253,43 +282,58 @@ class S3Fifo:
         for queue in _PINNED:
             if sizes[queue] * PINNED_SHARE > self.size_bytes:
                 return queue
-        has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
-        small = max(_BULKY, _SMALL, key=self._size_adjusted_age) if has_bulky else _SMALL
-        main = small + _MAIN
-        return small if sizes[small] > self._share * (sizes[small] + sizes[main]) else main
 
-    def _size_adjusted_age(self, small: int) -> float:
+        # Choose a size class, which is identified by its small queue.
+        has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
+        if has_bulky:
+            small_queue = max(_BULKY + _SMALL, _SMALL, key=self._size_adjusted_age)
+        else:
+            small_queue = _SMALL
+        main_queue = small_queue + _MAIN
+
+        class_bytes = sizes[small_queue] + sizes[main_queue]
+        is_small_over_share = sizes[small_queue] > self._small_share * class_bytes
+        return small_queue if is_small_over_share else main_queue
+
+    def _size_adjusted_age(self, small_queue: int) -> float:
         """Return the mean of size times age in a size class, given its small queue.
 
         Each entry counts with the age of the oldest one in its queue.
         """
-        total = count = 0
-        for queue in (small, small + _MAIN):
-            age = self._added_bytes - self._aged_from[self._newer[queue]]
-            total += age * self._queue_bytes[queue]
-            count += self._lengths[queue]
-        return total / max(count, 1)
+        weighted_age = 0
+        entry_count = 0
+        for queue in (small_queue, small_queue + _MAIN):
+            oldest_position = self._newer[queue]
+            age = self._added_bytes - self._aged_from[oldest_position]
+            weighted_age += age * self._queue_bytes[queue]
+            entry_count += self._lengths[queue]
+        return weighted_age / max(entry_count, 1)
 
     def _push(self, position: int, queue: int) -> None:
         """Append an entry to a queue. _SMALL and _MAIN stand for those of its size class."""
         cost = self._costs[position]
         if cost > BULKY_BYTES and queue not in _PINNED:
             queue += _BULKY
+
+        # The queue's number is also the position of its sentinel in the circular list.
         older = self._older
         newer = self._newer
-        last = older[queue]
-        older[position] = last
+        newest_position = older[queue]
+        older[position] = newest_position
         newer[position] = queue
-        older[queue] = newer[last] = position
+        older[queue] = newer[newest_position] = position
+
         self._queues[position] = queue
         self._queue_bytes[queue] += cost
         self._lengths[queue] += 1
 
     def _unlink(self, position: int) -> None:
-        before = self._older[position]
-        after = self._newer[position]
-        self._newer[before] = after
-        self._older[after] = before
+        """Take an entry out of its queue, without freeing its position."""
+        older_position = self._older[position]
+        newer_position = self._newer[position]
+        self._newer[older_position] = newer_position
+        self._older[newer_position] = older_position
+
         queue = self._queues[position]
         self._queue_bytes[queue] -= self._costs[position]
         self._lengths[queue] -= 1
@@ -298,6 +342,7 @@ class S3Fifo:
     def hottest_first(self) -> Iterator[bytes]:
         """Yield all keys, the last to be evicted first. The policy must not change meanwhile."""
         for queue in (*_PINNED, _MAIN, _SMALL, _BULKY + _MAIN, _BULKY + _SMALL):
-            position = queue
-            while (position := self._older[position]) != queue:
+            position = self._older[queue]  # the list is circular, so this is the newest entry
+            while position != queue:
                 yield self.keys[position]
+                position = self._older[position]

@@ -1,4 +1,4 @@
-"""The hot tier: entries in memory, as they were received.
+"""The hot tier, which keeps entries in memory, uncompressed and as they were received.
 
 An entry is one position in a few arrays, not an object. That saves 60 to 90 bytes each, and leaves
 the garbage collector nothing to track. `Directory` finds the position of a key.
@@ -29,7 +29,7 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
 BUCKET_KEYS = 1024  # a larger bucket is split
 DEALT_KEYS = 1000  # hashed in one step, also for splits: buckets fill up at about the same time
-KEPT_S = 30.0  # the buckets, after their last use
+KEPT_S = 30.0  # how long the buckets are kept after their last use
 
 
 class HotTier:
@@ -68,6 +68,7 @@ class HotTier:
         return max(0, len(self.values) - self.policy.count - FREE_POSITIONS) * POSITION_BYTES
 
     def entry(self, position: int) -> Entry:
+        """Return a snapshot of the entry at this position."""
         key = self.policy.keys[position]
         version = self.versions[position]
         fields = key, version, self.flags[position], self.expires[position], self.values[position]
@@ -80,14 +81,14 @@ class HotTier:
                 return _TOO_LARGE
         return self.faults.on_write() if self.faults.is_on else None
 
-    def stamp(self, born: int, generation: int) -> Stamp:
+    def stamp(self, epoch: int, generation: int) -> Stamp:
         """Return the (epoch, generation) tuple for new entries, reusing the last one if equal.
 
-        The epoch, ``born``, rises when this node may have missed writes, and the generation when
-        the tier is reset. They tell later whether an entry is still valid.
+        The epoch rises when this node may have missed writes, and the generation when the tier is
+        reset. They tell later whether an entry is still valid.
         """
-        if (born, generation) != self._stamp:
-            self._stamp = born, generation
+        if (epoch, generation) != self._stamp:
+            self._stamp = epoch, generation
         return self._stamp
 
     def put(
@@ -112,8 +113,10 @@ class HotTier:
             position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
             if position >= len(values):
                 self._grow(len(self.policy.keys) - len(values))
-        elif more_bytes := len(value) - len(values[position]):
-            self.policy.resize(position, more_bytes)
+        else:
+            size_change = len(value) - len(values[position])
+            if size_change:
+                self.policy.resize(position, size_change)
         values[position] = value
         self.versions[position] = version
         self.flags[position] = flags
@@ -122,6 +125,7 @@ class HotTier:
         return position
 
     def _grow(self, count: int) -> None:
+        """Add ``count`` empty positions to each array."""
         self.values += [b""] * count
         self.stamps += [self._stamp] * count
         for column in (self.versions, self.flags, self.expires):
@@ -132,6 +136,7 @@ class HotTier:
         self.policy.remove(position)
 
     def read(self, entry: Entry) -> bytes | Failure:
+        """Return the entry's value, or the failure that an injected fault causes."""
         return self.faults.on_read() or entry.value
 
 
@@ -139,9 +144,9 @@ class CrowdedSlot(dict[bytes, int]):
     """Maps keys to positions for a slot with very many keys, and groups them in buckets for scans.
 
     A slot can get so crowded if many keys share one hash tag. A scan goes in the order of the keys'
-    hashes (their *words*, see `key_hashes.py`), and a dict has no such order. Hashing all keys of
-    the slot for each page would stall the node. So the keys are sorted into buckets once, over many
-    turns, and the buckets are kept up to date for as long as scans use them.
+    hashes (see `key_hashes.py`), and a dict has no such order. Hashing all keys of the slot for
+    each page would stall the node. So the keys are sorted into buckets once, over many turns, and
+    the buckets are kept up to date for as long as scans use them.
 
     Change this dict only by assignment and `pop`.
     """
@@ -149,24 +154,26 @@ class CrowdedSlot(dict[bytes, int]):
     def __init__(self, positions: dict[bytes, int], hash_of: Callable[[bytes], int]) -> None:
         super().__init__(positions)
         self._hash_of = hash_of
-        # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
+        # Empty while no scan uses them. They are dicts, because the garbage collector skips dicts
+        # of bytes, but not sets.
         self._buckets: list[dict[bytes, None]] = []
-        self._firsts: list[int] = []  # the word at which each bucket begins
-        self._undealt: list[bytes] = []
+        self._bucket_starts: list[int] = []  # the key hash at which each bucket begins
+        self._unsorted_keys: list[bytes] = []
         self._is_used = False
         self._kept_until = 0.0
-        # A young collection would walk all keys, however many they are by then. This makes the dict
-        # old while it is small, once for each slot.
+
+        # Each collection of the young generation would visit all keys, however many there are by
+        # then. So move this dict to the old generation now, while it is still small.
         gc.collect(1)
 
     def __setitem__(self, key: bytes, position: int) -> None:
         super().__setitem__(key, position)
         if self._buckets:
-            self._deal(key)
+            self._add_to_bucket(key)
 
     def pop(self, key: bytes, *default: Any) -> Any:
         if self._buckets:
-            self._buckets[self._index(self._hash_of(key))].pop(key, None)
+            self._buckets[self._bucket_index(self._hash_of(key))].pop(key, None)
         return super().pop(key, *default)
 
     def bucket(self, key_hashes: range) -> tuple[Collection[bytes], range]:
@@ -179,71 +186,100 @@ class CrowdedSlot(dict[bytes, int]):
         self._is_used = True
         if not self._buckets:
             self._buckets = [{}]
-            self._firsts = [0]
-            self._undealt = list(self)
-        if self._undealt:
-            hashed = 0
-            while self._undealt and hashed < DEALT_KEYS:
-                hashed += self._deal(key) if (key := self._undealt.pop()) in self else 1
+            self._bucket_starts = [0]
+            self._unsorted_keys = list(self)
+
+        if self._unsorted_keys:
+            self._sort_some_keys()
             return (), key_hashes[:0]
-        at = self._index(key_hashes.start)
-        stop = min([key_hashes.stop, *self._firsts[at + 1 : at + 2]])
-        return self._buckets[at], range(key_hashes.start, stop)
+
+        index = self._bucket_index(key_hashes.start)
+        stop = key_hashes.stop
+        if index + 1 < len(self._bucket_starts):
+            stop = min(stop, self._bucket_starts[index + 1])
+        return self._buckets[index], range(key_hashes.start, stop)
+
+    def _sort_some_keys(self) -> None:
+        """Put the next unsorted keys into their buckets, hashing about DEALT_KEYS keys."""
+        hashed_count = 0
+        while self._unsorted_keys and hashed_count < DEALT_KEYS:
+            key = self._unsorted_keys.pop()
+            if key in self:
+                hashed_count += self._add_to_bucket(key)
+            else:  # it has been removed meanwhile
+                hashed_count += 1
 
     def tidy(self, now: float) -> None:
+        """Free the buckets once no scan has used them for KEPT_S."""
         if self._is_used:
             self._is_used = False
             self._kept_until = now + KEPT_S
         elif self._buckets and now >= self._kept_until:
             self._buckets = []
-            self._firsts = []
-            self._undealt = []
+            self._bucket_starts = []
+            self._unsorted_keys = []
 
-    def _index(self, key_hash: int) -> int:
-        return bisect_right(self._firsts, key_hash) - 1
+    def _bucket_index(self, key_hash: int) -> int:
+        """Return the index of the bucket that covers this key hash."""
+        return bisect_right(self._bucket_starts, key_hash) - 1
 
-    def _deal(self, key: bytes) -> int:
+    def _add_to_bucket(self, key: bytes) -> int:
         """Add a key to its bucket, and split that if full. Return how many keys were hashed."""
-        at = self._index(self._hash_of(key))
-        bucket = self._buckets[at]
+        index = self._bucket_index(self._hash_of(key))
+        bucket = self._buckets[index]
         bucket[key] = None
         if len(bucket) <= BUCKET_KEYS:
             return 1
-        key_hashes = dict(zip(bucket, map(self._hash_of, bucket), strict=True))
-        middle = sorted(key_hashes.values())[len(key_hashes) // 2]
-        if lower := {key: None for key, key_hash in key_hashes.items() if key_hash < middle}:
-            self._buckets[at : at + 1] = lower, {key: None for key in bucket if key not in lower}
-            self._firsts.insert(at + 1, middle)
-        return len(key_hashes)
+
+        # Split the bucket at its median hash, unless no key is below that.
+        hashes_by_key = {key: self._hash_of(key) for key in bucket}
+        median_hash = sorted(hashes_by_key.values())[len(hashes_by_key) // 2]
+        lower_half = {
+            key: None for key, key_hash in hashes_by_key.items() if key_hash < median_hash
+        }
+        if lower_half:
+            upper_half = {key: None for key in bucket if key not in lower_half}
+            self._buckets[index : index + 1] = lower_half, upper_half
+            self._bucket_starts.insert(index + 1, median_hash)
+        return len(hashes_by_key)
 
 
 def tidy_crowded(
-    by_slot: list[dict[bytes, int]], hash_of: Callable[[bytes], int], now: float
+    positions_by_slot: list[dict[bytes, int]], hash_of: Callable[[bytes], int], now: float
 ) -> None:
     """Prepare slots with very many keys for scans, and free scan buckets no longer in use.
 
     A slot's dict is converted to `CrowdedSlot` as soon as it exceeds CROWDED_KEYS, while copying it
     is still cheap.
     """
-    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedSlot not in map(type, by_slot):
-        return  # as on most nodes; the loop takes much longer to find that out
-    for slot, positions in enumerate(by_slot):
+    # Most nodes have no crowded slot, and `map` finds that out much faster than the loop below.
+    if max(map(len, positions_by_slot)) <= CROWDED_KEYS and CrowdedSlot not in map(
+        type, positions_by_slot
+    ):
+        return
+    for slot, positions in enumerate(positions_by_slot):
         if type(positions) is CrowdedSlot:
             positions.tidy(now)
         elif len(positions) > CROWDED_KEYS:
-            by_slot[slot] = CrowdedSlot(positions, hash_of)
+            positions_by_slot[slot] = CrowdedSlot(positions, hash_of)
 
 
 def bucket_of(
-    by_slot: list[dict[bytes, int]], slot: int, key_hashes: range, hash_of: Callable[[bytes], int]
+    positions_by_slot: list[dict[bytes, int]],
+    slot: int,
+    key_hashes: range,
+    hash_of: Callable[[bytes], int],
 ) -> tuple[Collection[bytes], range]:
     """Return the next hot keys to scan in a slot, and the range of key hashes that they cover.
 
     These are all keys and all of ``key_hashes``, unless the slot is crowded: see
     `CrowdedSlot.bucket`.
     """
-    if len(positions := by_slot[slot]) <= CROWDED_KEYS:
+    positions = positions_by_slot[slot]
+    if len(positions) <= CROWDED_KEYS:
         return positions, key_hashes
+
     if not isinstance(positions, CrowdedSlot):
-        positions = by_slot[slot] = CrowdedSlot(positions, hash_of)
+        positions = CrowdedSlot(positions, hash_of)
+        positions_by_slot[slot] = positions
     return positions.bucket(key_hashes)

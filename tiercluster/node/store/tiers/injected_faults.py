@@ -1,4 +1,4 @@
-"""Injected faults: what `fault inject` does to a tier, inside its own read and write path.
+"""Makes a tier's reads and writes fail or stall on purpose, for the `fault inject` command.
 
 A `FaultPlan` is carried out by `Faults` in the cold process, and by `MemoryFaults` in hot and warm.
 """
@@ -48,6 +48,7 @@ class FaultPlan:
     for_ms: float = 0.0
 
     def __post_init__(self) -> None:
+        """Check that all fields are in range."""
         if self.kind not in FAULT_KINDS:
             raise ValueError(f"unknown fault {self.kind!r}: use one of {', '.join(FAULT_KINDS)}")
         if not 0 <= self.ms <= MAX_FAULT_MS:
@@ -91,8 +92,8 @@ class Faults:
         self._clock = clock
         self._plan: FaultPlan | None = None
         self._ends_at = math.inf
-        self._count = 0
-        self._spoils = False
+        self._operation_count = 0
+        self._is_operation_affected = False
 
     @property
     def plan(self) -> FaultPlan | None:
@@ -111,8 +112,8 @@ class Faults:
         """Use this plan from now on; None: no faults."""
         self._plan = plan
         self._ends_at = plan.ends_at(self._clock()) if plan is not None else math.inf
-        self._count = 0
-        self._spoils = False
+        self._operation_count = 0
+        self._is_operation_affected = False
 
     def follow(self, other: Faults) -> None:
         """Inject the same fault as another injector does, ending at the same time."""
@@ -120,14 +121,16 @@ class Faults:
         self._ends_at = other._ends_at
 
     def before_io(self, *, writes: bool) -> None:
-        """Raise OSError, sleep, or do nothing, as the plan says."""
+        """Apply the injected fault to the next I/O: raise OSError, sleep, or do nothing."""
         plan = self.plan
         if plan is None:
             return
-        self._spoils = plan.hits(self._count)
-        self._count += 1
-        if not self._spoils:
+
+        self._is_operation_affected = plan.hits(self._operation_count)
+        self._operation_count += 1
+        if not self._is_operation_affected:
             return
+
         if plan.kind == "eio":
             raise OSError(errno.EIO, os.strerror(errno.EIO) + " (injected)")
         if plan.kind == "enospc" and writes:
@@ -137,9 +140,12 @@ class Faults:
 
     def after_read(self, value: bytes | memoryview) -> bytes | memoryview:
         """Return the bytes that were read, with one byte flipped if a corruption is injected."""
-        if self._plan is None or self._plan.kind != "corrupt" or not self._spoils:
+        if self._plan is None or self._plan.kind != "corrupt" or not self._is_operation_affected:
             return value
-        return bytes((value[0] ^ 0xFF,)) + value[1:] if value else b"\0"
+        if not value:
+            return b"\0"
+        flipped_byte = value[0] ^ 0xFF
+        return bytes((flipped_byte,)) + value[1:]
 
 
 class MemoryFaults(Job):
@@ -149,7 +155,7 @@ class MemoryFaults(Job):
     exceed the tier's deadline fails with a timeout, and a shorter delay is ignored.
     """
 
-    __slots__ = ("_count", "_deadline_s", "_ends_at", "_plan", "is_on")
+    __slots__ = ("_operation_count", "_deadline_s", "_ends_at", "_plan", "is_on")
 
     def __init__(self, deadline_s: float) -> None:
         self._deadline_s = deadline_s
@@ -159,7 +165,7 @@ class MemoryFaults(Job):
         """Use this plan from now on; None: no faults."""
         self._plan = plan
         self._ends_at = plan.ends_at(now) if plan is not None else math.inf
-        self._count = 0
+        self._operation_count = 0
         self.is_on = plan is not None and not self._is_harmless(plan)
 
     def tick(self, now: float) -> None:
@@ -168,19 +174,28 @@ class MemoryFaults(Job):
             self.use(None, now)
 
     def _is_harmless(self, plan: FaultPlan) -> bool:
+        """Return whether the fault is only a delay that is shorter than the tier's deadline."""
         return plan.kind == "slow" and plan.delay_s < self._deadline_s
 
     def on_read(self) -> Failure | None:
-        return self._next(spared="enospc") if self.is_on else None
+        """Return the injected failure for the next read, or None if the read succeeds."""
+        return self._next_failure(ignored_kind="enospc") if self.is_on else None
 
     def on_write(self) -> Failure | None:
-        return self._next(spared="corrupt") if self.is_on else None
+        """Return the injected failure for the next write, or None if the write succeeds."""
+        return self._next_failure(ignored_kind="corrupt") if self.is_on else None
 
-    def _next(self, spared: str) -> Failure | None:
+    def _next_failure(self, ignored_kind: str) -> Failure | None:
+        """Count an operation and return its failure, or None if the fault does not affect it.
+
+        ``ignored_kind`` is the kind of fault that cannot affect this type of operation.
+        """
         plan = self._plan
-        if plan is None or plan.kind == spared:
+        if plan is None or plan.kind == ignored_kind:
             return None
-        self._count += 1
-        if not plan.hits(self._count - 1):
+
+        is_affected = plan.hits(self._operation_count)
+        self._operation_count += 1
+        if not is_affected:
             return None
         return Failure(_FAILS_AS[plan.kind], f"{plan.kind} (injected)")

@@ -1,4 +1,4 @@
-"""The warm tier: blocks in memory, compressed. Its oldest blocks are the next that go to disk."""
+"""The warm tier, which keeps entries in memory in compressed blocks until they move to the disk."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from .injected_faults import MemoryFaults
 BLOCK_BYTES = 8192  # of entries in a block, before compression
 BLOCK_OVERHEAD = 250  # memory per block, in addition to its data
 OPEN_OVERHEAD = 300  # memory per entry of the open block, in addition to its key and value
+LARGE_ENTRY_FACTOR = 1.5  # an entry above this multiple of its block's mean size counts as large
 LARGEST_SHARE = 16  # a value above capacity / LARGEST_SHARE is refused
 
-_NONE = Record(b"", 0, 0, b"")
+_DELETED_RECORD = Record(b"", 0, 0, b"")
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 
@@ -53,13 +54,18 @@ class Block:
 
     def __init__(self) -> None:
         self.data = b""
-        self.count = self.live = self.read = self.raw_bytes = self.large = self.large_share = 0
+        self.count = 0
+        self.raw_bytes = 0
+        self.live = 0
+        self.read = 0
+        self.large = 0
+        self.large_share = 0
         self.version = 0
 
     def mark(self, bit: int) -> int:
         """Record a read of the entry with this bit. Return the bits that were set before."""
-        before, self.read = self.read, self.read | bit
-        return before
+        earlier_reads, self.read = self.read, self.read | bit
+        return earlier_reads
 
     def reallocate(self, copy: Callable[[bytes], bytes]) -> None:
         """Replace the packed entries by a copy of them, to defragment memory."""
@@ -82,33 +88,39 @@ class Blocks:
         self._block_bytes = block_bytes
         self._numbers = numbers
         self.by_number: dict[int, Block] = {}
-        self._open: list[Record] = []
-        self._number = 0  # of the open block
-        self._last_read = 0
-        self._last_plain = b""  # neighbours are often read together
+        self._open_records: list[Record] = []
+        self._open_number = 0  # 0 if no block is open
+        # The block that was unpacked last is kept, because neighbours are often read together.
+        self._cached_number = 0
+        self._cached_content = b""
         self.live = 0
         self.size_bytes = 0
 
     def add(self, record: Record) -> int:
-        """Add an entry; return its address."""
-        size = len(record.key) + len(record.value)
-        if size >= self._block_bytes:
+        """Add an entry to the open block, or to a block of its own if large. Return its address."""
+        size_bytes = len(record.key) + len(record.value)
+        needs_own_block = size_bytes >= self._block_bytes
+        if needs_own_block:
             records = []
             number = self._numbers.next()
         else:
-            records = self._open
-            number = self._number = self._number or self._numbers.next()
+            if not self._open_number:
+                self._open_number = self._numbers.next()
+            records = self._open_records
+            number = self._open_number
         if not records:
             self.by_number[number] = Block()
+
         block = self.by_number[number]
         ordinal = len(records)
         records.append(record)
         block.live |= 1 << ordinal
         block.count += 1
-        block.raw_bytes += size
-        self.size_bytes += size + OPEN_OVERHEAD
+        block.raw_bytes += size_bytes
+        self.size_bytes += size_bytes + OPEN_OVERHEAD
         self.live += 1
-        if records is not self._open:
+
+        if needs_own_block:
             self._pack(block, records)
         elif block.raw_bytes >= self._block_bytes or block.count == MAX_ENTRIES:
             self.seal()
@@ -116,25 +128,34 @@ class Blocks:
 
     def seal(self) -> None:
         """Compress the block that is being filled. Deleted entries become empty placeholders."""
-        if self._open:
-            block = self.by_number[self._number]
+        if self._open_records:
+            block = self.by_number[self._open_number]
             records = [
-                record if block.live >> at & 1 else _NONE for at, record in enumerate(self._open)
+                record if block.live & (1 << ordinal) else _DELETED_RECORD
+                for ordinal, record in enumerate(self._open_records)
             ]
-            self._open = []
-            self._number = 0
+            self._open_records = []
+            self._open_number = 0
             self._pack(block, records)
 
     def _pack(self, block: Block, records: list[Record]) -> None:
-        self.size_bytes -= _size_of(block)
+        """Compress the records into the block, and note which of them are unusually large."""
+        self.size_bytes -= _memory_bytes_of(block)
         block.data = self._packer.pack(records)
         block.version = records[0].version
-        self.size_bytes += _size_of(block)
+        self.size_bytes += _memory_bytes_of(block)
+
+        # The disk's table uses this to estimate how many of a block's bytes are still alive.
         sizes = [len(key) + len(value) for key, _, _, value in records]
-        if max(sizes) > (least := 1.5 * sum(sizes) / len(sizes)):
-            large = {at: size for at, size in enumerate(sizes) if size > least}
-            block.large = sum([1 << at for at in large])
-            block.large_share = min(255, 256 * sum(large.values()) // sum(sizes))
+        total_bytes = sum(sizes)
+        threshold_bytes = LARGE_ENTRY_FACTOR * total_bytes / len(sizes)
+        if max(sizes) > threshold_bytes:
+            large_sizes = {
+                ordinal: size for ordinal, size in enumerate(sizes) if size > threshold_bytes
+            }
+            block.large = sum([1 << ordinal for ordinal in large_sizes])
+            share_in_256ths = 256 * sum(large_sizes.values()) // total_bytes
+            block.large_share = min(share_in_256ths, 255)  # so that it fits in a byte
 
     def read(self, address: int, heads: bool = False) -> Record | Failure | None:
         """Return the entry at an address, or a Failure if its block is damaged.
@@ -144,42 +165,48 @@ class Blocks:
             heads: The caller needs only the metadata, so the value may be left out.
         """
         number, ordinal = divmod(address, MAX_ENTRIES)
-        if number == self._number:
-            return self._open[ordinal]
-        if number == self._last_read:
-            return record_at(self._last_plain, ordinal)
+        if number == self._open_number:
+            return self._open_records[ordinal]
+        if number == self._cached_number:
+            return record_at(self._cached_content, ordinal)
+
         data = self.by_number[number].data
-        plain = self._packer.unpack(data, heads)
-        if isinstance(plain, Failure):
-            return plain
-        if not (heads and preamble_bytes(data)):
-            self._last_read = number
-            self._last_plain = plain
-        return record_at(plain, ordinal)
+        content = self._packer.unpack(data, heads)
+        if isinstance(content, Failure):
+            return content
+
+        is_only_preamble = heads and preamble_bytes(data)  # a large block's metadata, no values
+        if not is_only_preamble:
+            self._cached_number = number
+            self._cached_content = content
+        return record_at(content, ordinal)
 
     def release(self, address: int) -> bool:
         """Mark an entry as dead, and return whether it was alive. An all-dead block is removed."""
         number = address // MAX_ENTRIES
-        bit = 1 << address % MAX_ENTRIES
+        entry_bit = 1 << (address % MAX_ENTRIES)
         block = self.by_number[number]
-        if not block.live & bit:
+        if not block.live & entry_bit:
             return False
-        block.live ^= bit
+
+        block.live ^= entry_bit
         self.live -= 1
         if not block.live:
             self.remove(number)
         return True
 
     def remove(self, number: int) -> Block:
+        """Remove a block with all its entries, and return it."""
         block = self.by_number.pop(number)
-        if number == self._number:
-            self._open = []
-            self._number = 0
-        if number == self._last_read:
-            self._last_read = 0
-            self._last_plain = b""
+        if number == self._open_number:
+            self._open_records = []
+            self._open_number = 0
+        if number == self._cached_number:
+            self._cached_number = 0
+            self._cached_content = b""
+
         self.live -= block.live.bit_count()
-        self.size_bytes -= _size_of(block)
+        self.size_bytes -= _memory_bytes_of(block)
         return block
 
     @property
@@ -188,7 +215,8 @@ class Blocks:
         return next(iter(self.by_number), self._numbers.last + 1)
 
 
-def _size_of(block: Block) -> int:
+def _memory_bytes_of(block: Block) -> int:
+    """Return the memory that a block takes, whether it is compressed or still open."""
     if block.data:
         return len(block.data) + BLOCK_OVERHEAD
     return block.raw_bytes + block.count * OPEN_OVERHEAD
@@ -208,10 +236,11 @@ class WarmTier:
         return self.blocks.size_bytes
 
     def store(self, record: Record) -> int | Failure:
-        """Add an entry; return its address."""
+        """Add an entry, and return its address or the reason why it was refused."""
         if len(record.value) > self.largest:
             return _TOO_LARGE
         return self.faults.on_write() or self.blocks.add(record)
 
     def read(self, address: int, heads: bool = False) -> Record | Failure | None:
+        """Read an entry like `Blocks.read`, unless an injected fault makes the read fail."""
         return self.faults.on_read() or self.blocks.read(address, heads)
