@@ -1,4 +1,4 @@
-"""The stale-read auditor: compares replicas with their owners, a few keys at a time, for ever.
+"""Compares samples of this node's replicas with their owners' entries, to detect stale copies.
 
     copies of a slot   --Peek--> owner: its versions --older here, still?--> counted as stale
 
@@ -10,8 +10,6 @@ simulation looks for those.
 """
 
 from __future__ import annotations
-
-from collections import defaultdict
 
 from tiercluster.cluster.protocol.messages import Kind, Peek, Peeked, Reply, Status
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
@@ -42,44 +40,45 @@ class Auditor(Job):
         self._replica_state = replica_state
         self._peers = peers
         self._view = view
-        self._slot = 0
-        self._due = 0.0
-        self.checked = self.stale = 0
+        self._last_sampled_slot = 0
+        self._next_audit_at = 0.0
+        self.checked = 0
+        self.stale = 0
 
     def tick(self, now: float) -> None:
         """Audit a few more entries, once in each PERIOD_S."""
-        if now < self._due:
+        if now < self._next_audit_at:
             return
-        self._due = now + PERIOD_S
+        self._next_audit_at = now + PERIOD_S
         if not self._view.map.is_replicating:
             return
-        for owner, entries in self._next_entries(now).items():
+        for owner, entries in self._take_sample(now).items():
             self._audit(owner, entries, now)
 
-    def _next_entries(self, now: float) -> dict[str, list[Entry]]:
+    def _take_sample(self, now: float) -> dict[str, list[Entry]]:
         """Return the next sample of entries to audit, grouped by the owner to ask.
 
         The sample is up to KEYS visible entries in the hot tier, from the next replicated slot that
         has any.
         """
         owner_of = self._replica_state.owner_of
-        directory = self._store.directory
-        found: defaultdict[str, list[Entry]] = defaultdict(list)
-        count = 0
+
         for _ in range(SLOTS):
-            self._slot = (self._slot + 1) % SLOTS
-            slot = self._slot
+            slot = (self._last_sampled_slot + 1) % SLOTS
+            self._last_sampled_slot = slot
             if self._store.owned[slot]:
                 continue
-            for entry in directory.entries(slot):
+
+            sample: list[Entry] = []
+            for entry in self._store.directory.entries(slot):
                 if self._store.is_visible(entry.key, slot, now):
-                    found[owner_of(slot)].append(entry)
-                    count += 1
-                    if count >= KEYS:
-                        return found
-            if count:
-                return found
-        return found
+                    sample.append(entry)
+                    if len(sample) >= KEYS:
+                        break
+            if sample:
+                return {owner_of(slot): sample}
+
+        return {}
 
     def _audit(self, owner: str, entries: list[Entry], now: float) -> None:
         """Ask the owner for its versions of these entries, and compare them with the local ones.
@@ -89,16 +88,18 @@ class Auditor(Job):
         """
         if not owner:
             return
-        under = self._view.version
+        map_version = self._view.version
 
-        def finish(reply: Reply | None, now: float) -> None:
-            if reply is None or reply.status is not Status.OK or self._view.version != under:
+        def on_reply(reply: Reply | None, now: float) -> None:
+            if reply is None or reply.status is not Status.OK:
                 return
-            if reply.map_version == under and isinstance(reply.fields, Peeked):
+
+            is_same_map = self._view.version == map_version and reply.map_version == map_version
+            if is_same_map and isinstance(reply.fields, Peeked):
                 self._compare(entries, reply.fields.versions, now)
 
         keys = tuple(entry.key for entry in entries)
-        self._peers.send(owner, Kind.PEEK, Peek(keys), b"", finish, now)
+        self._peers.send(owner, Kind.PEEK, Peek(keys), b"", on_reply, now)
 
     def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
         """Count the entries that are older than the owner's.

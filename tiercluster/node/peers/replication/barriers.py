@@ -1,4 +1,4 @@
-"""Extra conditions that delay an owner's responses, beyond the replication of the write itself.
+"""Barriers: conditions that delay an owner's answers to clients until a replica has caught up.
 
 A response about a key waits in two cases. A replica may not have received the log of changed keys
 that lists this key (`peering`). Or a replica's ledger may still have the key's value from before a
@@ -64,37 +64,57 @@ class Barriers:
         A slot's change log lists the keys that changed while one of its nodes was away. The logs of
         ``slots`` must have just been queued in the stream.
         """
-        self._raise(ReplicaBarrier(stream, stream.seq, position, slots=slots))
+        self._add_barrier(ReplicaBarrier(stream, stream.seq, position, slots=slots))
 
     def await_commit(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
-        """Delay answers about the rows that a message changes until the replica has committed it.
+        """Delay answers about a message's keys until the replica has committed them to its disk.
 
-        If the message's own confirmation was lost, any of its keys may have a row.
+        Only keys that have an older value on that disk (a row in its ledger) need to wait. The
+        replica says which keys those are when it confirms the message. If that confirmation was
+        lost, all the keys wait.
         """
-        is_exact = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
-        ops = compress(message.ops, lag.has_row) if is_exact else message.ops
-        keys = frozenset(op.key for op in ops if is_change(op.kind, op.flags))
-        barrier = ReplicaBarrier(
-            stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear
-        )
-        self._raise(barrier)
+        are_rows_known = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
+        if are_rows_known:
+            ops = list(compress(message.ops, lag.has_row))
+        else:
+            ops = message.ops
 
-    def _raise(self, barrier: ReplicaBarrier) -> None:
-        barrier.held = self._answers.hold_also(lambda origin: self._holds(barrier, origin.keys))
+        barrier = ReplicaBarrier(
+            stream=stream,
+            seq=message.seq,
+            position=message.position,
+            due=lag.due,
+            keys=frozenset(op.key for op in ops if is_change(op.kind, op.flags)),
+            clear=message.clear,
+        )
+        self._add_barrier(barrier)
+
+    def _add_barrier(self, barrier: ReplicaBarrier) -> None:
+        """Activate a barrier, which also applies to the answers that are already waiting."""
+        barrier.held = self._answers.hold_also(
+            lambda origin: self._must_delay(barrier, origin.keys)
+        )
         self.raised.append(barrier)
 
-    def _holds(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
-        """Return whether an answer about these keys must wait. One without keys concerns all."""
-        if not (keys and barrier.keys.isdisjoint(keys)):
+    def _must_delay(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
+        """Return whether the barrier must delay an answer about these keys."""
+        if not keys:
+            return True  # An answer without keys, such as a listing, may concern any key.
+        if not barrier.keys.isdisjoint(keys):
             return True
         if barrier.clear:
-            return any(selects(barrier.clear[0], key) for key in keys)
-        return bool(barrier.slots) and any(
+            return any(selects(barrier.clear.selector, key) for key in keys)
+        if not barrier.slots:
+            return False
+
+        # The barrier waits for change logs, so it delays the keys that those logs may list.
+        return any(
             slot in barrier.slots and self._change_log.may_name(key, slot)
             for key, slot in zip(keys, slots_of(keys), strict=True)
         )
 
     def count(self, stream: Stream) -> int:
+        """Return how many barriers are waiting for the replica of this stream."""
         return len([barrier for barrier in self.raised if barrier.stream is stream])
 
     def lift(self, stream: Stream, applied: float, durable: float) -> None:
@@ -115,4 +135,4 @@ class Barriers:
 
     def holding(self, origin: Origin) -> list[list[HeldAnswer]]:
         """Return the wait lists of all barriers that must delay the response to this request."""
-        return [barrier.held for barrier in self.raised if self._holds(barrier, origin.keys)]
+        return [barrier.held for barrier in self.raised if self._must_delay(barrier, origin.keys)]

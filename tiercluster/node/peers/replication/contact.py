@@ -1,16 +1,33 @@
-"""What this node has last heard from each other member. Times are monotonic seconds.
+"""Records what this node last heard from each other member, to tell which ones are unreachable.
 
 `heartbeats` feeds in the pings and pongs. Replication reads from them which replicas are
-unreachable, and what time it is on a replica's clock.
+unreachable, and what time it is on a replica's clock. Times are monotonic seconds.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Container, Iterable
+from typing import NamedTuple, TypeVar
 
 CATCHING_UP = 8.0  # times the usual timeout, for a replica with another map or a busy link
-_NO_MAP = 0, -math.inf
+
+_T = TypeVar("_T")
+
+
+class _ReportedMap(NamedTuple):
+    """The newest map version that a member has reported, and when it first did so."""
+
+    version: int
+    reported_at: float
+
+
+_NO_MAP = _ReportedMap(version=0, reported_at=-math.inf)
+
+
+def _only_for(nodes: Container[str], by_node: dict[str, _T]) -> dict[str, _T]:
+    """Return a copy of ``by_node`` that has only the items of ``nodes``."""
+    return {node: value for node, value in by_node.items() if node in nodes}
 
 
 class Contact:
@@ -21,14 +38,15 @@ class Contact:
     """
 
     def __init__(self) -> None:
-        self._heard: dict[str, float] = {}  # by watched member: when its silence began
-        self._asked: set[str] = set()  # members whose answer to a ping is outstanding
+        self._silent_since: dict[str, float] = {}  # by watched member: when its silence began
+        self._awaiting_pong: set[str] = set()  # members whose answer to a ping is outstanding
         self._incarnations: dict[str, str] = {}
-        self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
-        self._transfers: dict[str, float] = {}  # by member: when one last made progress
-        self._offsets: dict[str, float] = {}  # by member: its clock minus ours
+        self._reported_maps: dict[str, _ReportedMap] = {}  # by member
+        self._transfer_progress_at: dict[str, float] = {}  # by member (`note_transfer`)
+        self._clock_offsets: dict[str, float] = {}  # by member: its clock minus ours
         # This node's tier map version, and when that map was applied.
-        self._version, self._version_at = _NO_MAP
+        self._map_version = 0
+        self._map_applied_at = -math.inf
         # By member: the map version under which it has reported itself fully synced, or 0.
         self.fully_synced_in: dict[str, int] = {}
         # By member, the last commit number that it has reported for its ledger.
@@ -38,28 +56,36 @@ class Contact:
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
-        """Track the other members that are UP in a new map.
+        """Start tracking the other members that are UP in a new map, and forget the rest.
 
-        A new incarnation does not inherit the silence or the clock of the previous one, and is
-        watched until it answers.
+        A member that has rejoined has a new incarnation. It does not inherit the silence timer or
+        the clock offset of its previous incarnation, and is watched until it answers a ping.
         """
-        if version != self._version:
-            self._version = version
-            self._version_at = now
-        known, self._incarnations = self._incarnations, incarnations
-        same = {
-            node for node, incarnation in incarnations.items() if known.get(node) == incarnation
+        if version != self._map_version:
+            self._map_version = version
+            self._map_applied_at = now
+
+        previous = self._incarnations
+        self._incarnations = incarnations
+        unchanged = {node for node in incarnations if previous.get(node) == incarnations[node]}
+        newly_joined = [node for node in incarnations if node not in unchanged]
+
+        # These facts are about one incarnation of a member.
+        self._silent_since = _only_for(unchanged, self._silent_since)
+        self._awaiting_pong &= unchanged
+        self._transfer_progress_at = _only_for(unchanged, self._transfer_progress_at)
+        self._clock_offsets = _only_for(unchanged, self._clock_offsets)
+        self.has_suspended = _only_for(unchanged, self.has_suspended)
+        self.commits = _only_for(unchanged, self.commits)
+        self.handing_over = {
+            node for node in self.handing_over if previous.get(node) == incarnations.get(node)
         }
-        self._heard = {node: at for node, at in self._heard.items() if node in same}
-        self._asked &= same
-        self._transfers = {node: at for node, at in self._transfers.items() if node in same}
-        self.has_suspended = {node: has for node, has in self.has_suspended.items() if node in same}
-        self.commits = {node: commit for node, commit in self.commits.items() if node in same}
-        self.expect([node for node in incarnations if node not in same], now)
-        self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
-        self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
-        self.fully_synced_in = {n: v for n, v in self.fully_synced_in.items() if n in incarnations}
-        self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
+
+        # These are kept for as long as the member is UP.
+        self._reported_maps = _only_for(incarnations, self._reported_maps)
+        self.fully_synced_in = _only_for(incarnations, self.fully_synced_in)
+
+        self.expect(newly_joined, now)
 
     def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
         """Record whether a member is fully synced, and whether it waits to hand over its slots.
@@ -80,7 +106,7 @@ class Contact:
 
     def clear(self, now: float) -> None:
         """Restart all members' silence timers, because this node has just joined or rejoined."""
-        self._heard.clear()
+        self._silent_since.clear()
         self.expect(self._incarnations, now)
 
     def expect(self, nodes: Iterable[str], now: float) -> None:
@@ -90,16 +116,20 @@ class Contact:
         """
         for node in nodes:
             if node in self._incarnations:
-                self._heard.setdefault(node, now)
-                self._asked.add(node)
+                self._silent_since.setdefault(node, now)
+                self._awaiting_pong.add(node)
 
     def watched(self, needed: Collection[str]) -> list[str]:
         """Return the members to ping: those ``needed``, and those whose answer is outstanding.
 
         Stop timing the silence of all others.
         """
-        self._heard = {n: at for n, at in self._heard.items() if n in needed or n in self._asked}
-        return list(dict.fromkeys([*needed, *self._heard]))
+        self._silent_since = {
+            node: since
+            for node, since in self._silent_since.items()
+            if node in needed or node in self._awaiting_pong
+        }
+        return list(dict.fromkeys([*needed, *self._silent_since]))  # in order, without duplicates
 
     def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
         """Restart a watched member's silence timer.
@@ -107,11 +137,15 @@ class Contact:
         Also note when its map version last rose, because `is_overdue` gives more time to a member
         that is still applying maps.
         """
-        if node in self._heard:
-            self._heard[node] = now
-            self._asked.discard(node)
-            if map_version > self._maps.get(node, _NO_MAP)[0]:
-                self._maps[node] = map_version, now
+        if node not in self._silent_since:
+            return
+
+        self._silent_since[node] = now
+        self._awaiting_pong.discard(node)
+
+        last_reported = self._reported_maps.get(node, _NO_MAP)
+        if map_version > last_reported.version:
+            self._reported_maps[node] = _ReportedMap(map_version, reported_at=now)
 
     def note_transfer(self, node: str, now: float) -> None:
         """Record that a member is receiving a long message of ours, or has answered with values.
@@ -119,49 +153,62 @@ class Contact:
         It is alive, and its confirmations may be waiting behind such messages. So may its pongs, if
         it has no second connection for pings.
         """
-        self._transfers[node] = now
-        if node in self._heard:
-            self._heard[node] = now
+        self._transfer_progress_at[node] = now
+        if node in self._silent_since:
+            self._silent_since[node] = now
 
     def note_clock(
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
     ) -> None:
         """Update the estimate of the offset between a member's clock and this node's.
 
-        The member's clock showed ``clock`` at some time between ``asked_at`` and ``now`` (Cristian,
-        1989). The estimate moves only as far as these bounds force it to, so a slow answer does not
-        spoil what a quick one has shown.
+        The member's clock showed ``clock`` at some time between ``asked_at`` and ``now``, which
+        gives a lower and an upper bound for the offset (Cristian, 1989). The estimate moves only as
+        far as these bounds require, so a slow answer does not spoil a more precise estimate.
         """
-        if self._incarnations.get(node) == incarnation:
-            least = clock - now
-            most = clock - asked_at
-            self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
+        if self._incarnations.get(node) != incarnation:
+            return
+
+        min_offset = clock - now
+        max_offset = clock - asked_at
+        estimate = self._clock_offsets.get(node, max_offset)
+        self._clock_offsets[node] = min(max(estimate, min_offset), max_offset)
 
     def clock_ms(self, node: str, now: float) -> int:
         """Convert ``now`` to milliseconds on the member's clock; 0 until it has answered a ping.
 
         A replica counts TTLs from this time, so that a delayed message does not lengthen them.
         """
-        offset = self._offsets.get(node)
+        offset = self._clock_offsets.get(node)
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
     def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
-        """Whether a replica should have confirmed a message sent at ``sent_at`` by now.
+        """Return whether a replica should by now have confirmed a message sent at ``sent_at``.
 
-        A replica refuses messages while its map differs from ours. Marking it out of sync for that
-        would create yet another map for members to lag behind. So it gets more time while either
-        node's map has changed recently, or ours is the older one. It also does while a transfer
-        makes progress, because a backfill would only add to the load on the link.
+        The usual timeout is ``after_s``. It is extended in two cases:
+
+        - One of the two nodes is switching to a new map. A replica refuses messages while the maps
+          differ, and marking it out of sync would create yet another map to catch up with.
+        - A large transfer is making progress. Marking the replica out of sync would cause a
+          backfill, which would only add to the load on the link.
         """
-        version, version_at = self._maps.get(node, _NO_MAP)
-        progress_at = max(version_at, self._version_at, self._transfers.get(node, -math.inf))
-        is_catching_up = now - progress_at < after_s or version > self._version
-        return now - sent_at > after_s * (CATCHING_UP if is_catching_up else 1.0)
+        replica_map = self._reported_maps.get(node, _NO_MAP)
+        transfer_progress_at = self._transfer_progress_at.get(node, -math.inf)
+        last_progress_at = max(replica_map.reported_at, self._map_applied_at, transfer_progress_at)
+
+        has_recent_progress = now - last_progress_at < after_s
+        is_our_map_older = replica_map.version > self._map_version
+        if has_recent_progress or is_our_map_older:
+            timeout_s = after_s * CATCHING_UP
+        else:
+            timeout_s = after_s
+
+        return now - sent_at > timeout_s
 
     def stalled(self, now: float) -> None:
         """Restart all silence timers: this process was paused, so it could not hear anybody."""
-        self._heard = dict.fromkeys(self._heard, now)
+        self._silent_since = dict.fromkeys(self._silent_since, now)
 
     def silent(self, now: float, after_s: float) -> set[str]:
         """Return the watched members that have answered no ping for ``after_s``."""
-        return {node for node, at in self._heard.items() if now - at > after_s}
+        return {node for node, at in self._silent_since.items() if now - at > after_s}

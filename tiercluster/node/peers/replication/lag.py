@@ -1,4 +1,4 @@
-"""Tracks the changes in a stream that one of its ends has applied, but not committed to its ledger.
+"""Tracks the replicated changes that a node has applied, but not yet committed to its disk.
 
 If that node crashes, its ledger still has the older values. So an owner's answers about those keys
 wait for the replica's commit (`barriers`), and a replica remembers the changes until the owner's
@@ -36,7 +36,9 @@ class OwnLag:
 
         The result is also None if this node's ledger is void, because nobody will trust its rows.
         """
-        if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
+        is_committed = self.due <= ledger.durable
+        if is_committed or not (ledger.dirty or ledger.cleared):
             self.due = 0
             return None
+
         return LedgerLag(self._seq, self.due, self._has_row)

@@ -1,4 +1,4 @@
-"""The receiving side of replication: this node's copies of slots that others own.
+"""The replica's side of replication: applies owners' changes, and requests any missing entries.
 
 An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
 on the holders. The changes are stored like this node's own entries, but clients cannot read them
@@ -81,7 +81,7 @@ RESTART_S = 90.0  # how long a member is expected back after a clean stop
 BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
-_CHANGES = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
+_CHANGING_KINDS = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -128,31 +128,39 @@ class ReplicationReceiver(Job):
         self._node = self.view.node
         self._throttle = self.background.throttle()
         # When to discard the possibly stale entries that no owner has validated.
-        self._checks_due = math.inf
+        self._unchecked_deadline = math.inf
         self._min_epochs = list(self.replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(self.view.node)
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
         # The last commit for which an owner waited when the holders last changed.
-        self._awaited_before = 0
+        self._commit_awaited_at_holder_change = 0
         # When backfills may next be requested.
         self._request_at = 0.0
-        self._is_asking = self.is_put_off = False
-        self._messages_then = 0  # `_messages` at the last request for a backfill
-        self._messages = self._applied_ops = self._refused = 0
+        self._is_requesting_backfill = False
+        self.is_put_off = False
+        self._messages_at_last_request = 0  # `_applied_messages` at the last request for a backfill
+        self._applied_messages = 0
+        self._applied_ops = 0
+        self._refused = 0
 
     def use_map(self, now: float) -> None:
         """Forget the streams of owners that are gone or have restarted.
 
         The next tick asks for any needed backfills at once.
         """
-        known = {m.id: m.incarnation for m in self.view.map.members if m.state is NodeState.UP}
+        live_incarnations = {
+            member.id: member.incarnation
+            for member in self.view.map.members
+            if member.state is NodeState.UP
+        }
         for node, source in list(self._sources.items()):
-            if known.get(node) != source.incarnation:
+            if live_incarnations.get(node) != source.incarnation:
                 del self._sources[node]
+
         self.temporary_replicas.use_map(self.view.map, now)
         self._request_at = 0.0
-        self._is_asking = True
+        self._is_requesting_backfill = True
 
     def use_min_epochs(self) -> None:
         """Forget the changes kept for resending in slots whose local copy was invalidated.
@@ -160,13 +168,18 @@ class ReplicationReceiver(Job):
         A changed minimum epoch shows that the slot's entries have been hidden as possibly stale.
         They must not be sent to other replicas if this node becomes the owner.
         """
-        before, self._min_epochs = self._min_epochs, list(self.replica_state.min_epochs)
-        if self.uncommitted:
-            self.uncommitted.pop(
-                {slot for slot, was in enumerate(before) if was != self._min_epochs[slot]}
-            )
+        previous_epochs = self._min_epochs
+        self._min_epochs = list(self.replica_state.min_epochs)
 
-    def _source_of_slot(self) -> Callable[[int], str]:
+        if self.uncommitted:
+            invalidated_slots = {
+                slot
+                for slot, epoch in enumerate(previous_epochs)
+                if epoch != self._min_epochs[slot]
+            }
+            self.uncommitted.pop(invalidated_slots)
+
+    def _owner_incarnation_lookup(self) -> Callable[[int], str]:
         """Return a function from a slot to its owner's membership id, or "" for no owner.
 
         `UncommittedSuffix`, which keeps recent changes for resending after a failover, uses it to
@@ -176,43 +189,66 @@ class ReplicationReceiver(Job):
         return lambda slot: sources.get(self.replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Have slots resynchronized where this replica has writes that a new owner may lack.
+        """Arrange a backfill of the slots in which this replica may differ from a new owner.
 
-        These are a previous owner's last changes, which were not known to have reached all
-        replicas. They are marked as divergent, so that the resynchronization overwrites or removes
-        them.
+        The previous owner's last changes may have reached this node, but not the new owner. They
+        are marked as divergent, so that the backfill overwrites or removes them.
         """
         state = self.replica_state
-        if state.since_version == self.view.version:
-            self._awaited_before = self.store.ledger_index.awaited
-        slots = self.uncommitted.mark_divergent(self._source_of_slot())
-        if slots:
-            state.doubt(slots, now)
+        have_holders_changed = state.since_version == self.view.version
+        if have_holders_changed:
+            self._commit_awaited_at_holder_change = self.store.ledger_index.awaited
+
+        divergent_slots = self.uncommitted.mark_divergent(self._owner_incarnation_lookup())
+        if divergent_slots:
+            state.doubt(divergent_slots, now)
             self.store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Free the space of hidden, possibly stale entries that no owner is going to validate."""
+        """Free the space of the unchecked entries that no owner is going to validate.
+
+        Unchecked entries may be stale, so they are hidden until an owner says they are current.
+        """
         store = self.store
-        min_epochs = store.min_epochs
-        me = self.view.me
         if not store.unchecked or store.is_sealed:
-            self._checks_due = math.inf
+            self._unchecked_deadline = math.inf
             return
-        self._checks_due = min(self._checks_due, now + UNCHECKED_S)
-        is_late = now > self._checks_due
-        is_expected = me is not None and _expects_slots(me) and not self.view.is_of_predecessor
-        others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
-        # A log of changes may cover any absence, so suspended rows wait without a deadline.
-        # That includes those which were still waiting for a visit when the cluster stopped.
-        if is_expected or self.view.previous.is_stopped:
-            self.visits.bring(store.ledger_index.suspended)
-        waiting = others if is_expected and not is_late else others & self.visits.brought
-        store.forget_packed(others - waiting)
-        if not is_late:
-            waiting = waiting | store.completeness.incomplete
-        store.end_checks(store.unchecked - waiting)
-        if is_late:
-            self._checks_due = math.inf
+
+        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_S)
+        is_overdue = now > self._unchecked_deadline
+
+        slots_not_held = {slot for slot in store.unchecked if store.min_epochs[slot] == NOBODYS}
+        slots_to_keep = self._keep_for_later(slots_not_held, is_overdue=is_overdue)
+        store.forget_packed(slots_not_held - slots_to_keep)
+
+        if not is_overdue:
+            # The backfill of an incomplete slot may still validate its entries.
+            slots_to_keep = slots_to_keep | store.completeness.incomplete
+        store.end_checks(store.unchecked - slots_to_keep)
+
+        if is_overdue:
+            self._unchecked_deadline = math.inf
+
+    def _keep_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
+        """Choose the slots whose hidden entries are worth keeping, as they may be needed again.
+
+        Args:
+            slots: The slots that have hidden entries here, but that this node does not hold.
+            is_overdue: Whether the time to wait for a backfill has run out.
+        """
+        me = self.view.me
+        expects_slots_back = (
+            me is not None and _expects_slots(me) and not self.view.is_of_predecessor
+        )
+
+        # A change log can validate persistent entries after any absence, so they have no deadline.
+        # That includes the entries that were still waiting when the cluster stopped.
+        if expects_slots_back or self.view.previous.is_stopped:
+            self.visits.bring(self.store.ledger_index.suspended)
+
+        if expects_slots_back and not is_overdue:
+            return slots
+        return slots & self.visits.brought
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -234,67 +270,90 @@ class ReplicationReceiver(Job):
         """
         message = request.fields
         assert isinstance(message, Replicate)
-        mine = self.replica_state.incarnation
-        # A store that is being closed confirms nothing:
-        # 1. This node stops, and saves the keys that it owns in the store, marked as clean.
-        # 2. One of them moves to A, with this node as its replica, and A writes it.
-        # 3. If we confirmed that, A would acknowledge a write that our store will never have.
-        # 4. All others stop, and our next process serves the old value from the store.
-        why = _CLOSING if is_closing else self._refusal(message, request.map_version, mine)
+        own_incarnation = self.replica_state.incarnation
+
+        if is_closing:
+            # A store that is being closed confirms nothing:
+            # 1. This node stops, and saves the keys that it owns in the store, marked as clean.
+            # 2. One of the keys moves to A, with this node as its replica, and A writes it.
+            # 3. If we confirmed that, A would acknowledge a write that our store will never have.
+            # 4. All other nodes stop, and our next process serves the old value from the store.
+            refusal = _CLOSING
+        else:
+            refusal = self._refusal(message, request.map_version, own_incarnation)
+
         source = self._sources.get(message.node)
-        is_known = source is not None and source.epoch == message.epoch
-        applied = source.applied if source is not None and is_known else 0
-        if not why and message.seq > applied:
-            if message.seq == applied + 1:
+        if source is not None and source.epoch == message.epoch:
+            applied_seq = source.applied
+        else:
+            applied_seq = 0  # Nothing of this stream has been applied yet.
+
+        if not refusal and message.seq > applied_seq:
+            if message.seq == applied_seq + 1:
                 self._apply(message, request.body, now)
-                applied = message.seq
+                applied_seq = message.seq
             else:
-                why = _GAP
-        if why:
-            self._refused += 1
+                refusal = _GAP
+
         pressure = self.tiering.pressure
-        is_query = message.seq == QUERY_SEQ
-        rest_ms = self._count_copies(message, now) if OP_COPY in message.kinds and not why else 0
+        rest_ms = 0
+        if refusal:
+            self._refused += 1
+        elif OP_COPY in message.kinds:
+            rest_ms = self._charge_copies_to_budget(message, now)
+
+        # Tell the owner which of the applied changes are not on this node's disk yet.
         lag = None
-        source = self._sources[message.node] if applied else None
-        if source is not None and source.lag.due:
-            lag = source.lag.report(self.store.ledger_index)
-            source.waiting = origin
+        if applied_seq:
+            source = self._sources[message.node]
+            if source.lag.due:
+                lag = source.lag.report(self.store.ledger_index)
+                source.waiting = origin
+
+        is_query = message.seq == QUERY_SEQ
+        durable = self.store.ledger_index.durable
+        # Hot path: keywords would slow down every replicated write.
         confirmed = Confirmed(
-            mine,
+            own_incarnation,
             message.epoch,
-            applied,
-            why,
+            applied_seq,
+            refusal,
             pressure,
             is_query,
             rest_ms,
             lag,
-            self.store.ledger_index.durable,
+            durable,
         )
         return OK, confirmed, b""
 
     def report_commit(self) -> None:
-        """Confirm again to the owners that wait for this ledger, as it has committed or is void."""
+        """Send another confirmation to the owners that are waiting for this node's disk.
+
+        Call this when the ledger (the on-disk store of persistent values) has completed a commit,
+        or has become void (no longer trusted).
+        """
         ledger = self.store.ledger_index
         for source in self._sources.values():
-            if source.lag.due and source.waiting:
-                confirmed = Confirmed(
-                    self.replica_state.incarnation,
-                    source.epoch,
-                    source.applied,
-                    why="",
-                    pressure=self.tiering.pressure,
-                    lag=source.lag.report(ledger),
-                    durable=ledger.durable,
-                )
-                self.outbox.answer(source.waiting, (OK, confirmed, b""))
+            if not source.lag.due or source.waiting is None:
+                continue
 
-    def _count_copies(self, message: Replicate, now: float) -> int:
+            confirmed = Confirmed(
+                incarnation=self.replica_state.incarnation,
+                epoch=source.epoch,
+                applied=source.applied,
+                why="",
+                pressure=self.tiering.pressure,
+                lag=source.lag.report(ledger),
+                durable=ledger.durable,
+            )
+            self.outbox.answer(source.waiting, (OK, confirmed, b""))
+
+    def _charge_copies_to_budget(self, message: Replicate, now: float) -> int:
         """Charge the entries copied in this message to the time budget for background work.
 
         Return for how many milliseconds the owner should pause before it copies more.
         """
-        self._checks_due = now + UNCHECKED_S
+        self._unchecked_deadline = now + UNCHECKED_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == OP_COPY]
         return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
@@ -305,92 +364,131 @@ class ReplicationReceiver(Job):
         It must replicate all of them, and its map must name the same holders as the owner's map,
         which has ``version``.
         """
-        # A new owner does not know what the previous one was waiting for:
-        # 1. We apply x = 2, and our ledger still has x = 1. The owner dies.
+        # A new owner does not know which of our commits the previous owner was waiting for:
+        # 1. We apply x = 2, and our disk still has x = 1. The owner dies.
         # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
         # 3. We crash, and restore x = 1.
         ledger = self.store.ledger_index
-        if min(self._awaited_before, ledger.awaited) > ledger.durable:
+        required_commit = min(self._commit_awaited_at_holder_change, ledger.awaited)
+        if ledger.durable < required_commit:
             return False
+
         state = self.replica_state
-        is_kept = all(self._node in state.table[slot][1:] for slot in slots)
-        return is_kept and state.has_table_of(version)
+        # The first holder of a slot is its owner, and the others are its replicas.
+        replicates_all = all(self._node in state.table[slot][1:] for slot in slots)
+        return replicates_all and state.has_table_of(version)
 
-    def _refusal(self, message: Replicate, version: int, mine: str) -> str:
-        """Return why a replication message must not be applied, or "" if it may be.
+    def _refusal(self, message: Replicate, map_version: int, own_incarnation: str) -> str:
+        """Return the reason to refuse a replication message, or "" if it may be applied.
 
-        Args:
-            message: The owner's message.
-            version: The version of the sender's map.
-            mine: This node's incarnation.
+        ``map_version`` is the version of the sender's map. The result is sent to the sender.
         """
-        if version > self.view.version:
+        if map_version > self.view.version:
             return _BEHIND
+
         sender = self.view.map.member(message.node)
-        is_up = sender is not None and sender.state is NodeState.UP
-        if not is_up or sender is None or sender.incarnation != message.incarnation:
+        if sender is None or sender.state is not NodeState.UP:
             return _OTHER_INCARNATION
-        if message.to != mine or not mine:
+        if sender.incarnation != message.incarnation:
             return _OTHER_INCARNATION
-        known = self._sources.get(message.node)
-        if known is not None and message.epoch < known.epoch:
+        if not own_incarnation or message.to != own_incarnation:
             return _OTHER_INCARNATION
+
+        current_stream = self._sources.get(message.node)
+        if current_stream is not None and message.epoch < current_stream.epoch:
+            return _OTHER_INCARNATION
+
         # It is not enough that the sender owns the slots now:
         # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
         # 2. Another map moves the key back to A, and the delayed message arrives.
-        # 3. It would replace B's acknowledged value with an older one.
-        # From `since_version` on both nodes have the same table, so the slots need no check.
-        return _OLD_MAP if version < self.replica_state.since_version else ""
+        # 3. The message would replace B's acknowledged value with an older one.
+        # Since `since_version`, no slot has changed its holders, so the slots need no check.
+        if map_version < self.replica_state.since_version:
+            return _OLD_MAP
+
+        return ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
         """Apply an accepted message atomically.
 
-        Its contents come in the order in which the owner queued them: changes of keys, entries to
-        keep, a prefix delete, and the end of a backfill.
+        Its contents are applied in the order in which the owner queued them: changes of keys,
+        entries to keep, a prefix delete, and the end of a backfill.
         """
+        # Hot path: the steps that every message needs are written out, to save calls.
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
-            require(source is None or source.epoch < message.epoch, "stream epochs only rise")
-            source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
+            source = self._begin_stream(message)
         if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
             raise InvariantError("a stream is applied in order, each message once")
         source.applied = message.seq
-        self._messages += 1
+        self._applied_messages += 1
+
         if message.durable:
             self.contact.note_commit(message.node, message.durable)
         self.replica_state.dedup_window.message_from(message.node, now)
+
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
-        if message.idempotency_keys != bytes(len(message.idempotency_keys)):
+        has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
+        if has_client_write:
             self.replica_state.dedup_window.note_write(now)
             if now >= self.background.waits_until:
                 self.background.note_request(now)
-        sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
+
+        # TTLs count from the time of sending, if known, so that a delay does not lengthen them.
+        sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
+
         if message.logs:
             self.peering.follow(message.node, message.logs)
-        columns = self._apply_ops(message, body, sent_at, now)
-        clear = None
+        batch = self._apply_ops(message, body, sent_at, now)
         if message.kept:
             self._apply_keeps(message, sent_at)
         if message.kept or message.backfilled:
-            self._checks_due = now + UNCHECKED_S
+            self._unchecked_deadline = now + UNCHECKED_S
+        clear = None
         if message.cleared and message.prefix:
-            table = enumerate(self.replica_state.table)
-            replicated = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
-            slots = sorted(replicated.intersection(message.cleared))
-            self.purge.clear(message.prefix, slots, message.cleared_version, now)
-            clear = message.prefix, tuple(slots), message.cleared_version
+            clear = self._apply_clear(message, now)
+
+        # Track the changes that are not yet on this disk, on the owner's, or on all replicas.
         if self.store.ledger_index.dirty or self.store.ledger_index.cleared:
             self._note_lag(source.lag, message)
         if message.position > message.replicated or message.lag or self.uncommitted:
-            ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
-            self._add_to_uncommitted(message, ops, clear)
+            self._add_to_uncommitted(message, batch, clear)
+
         if message.backfilled:
-            self.replica_state.backfilled(message.node, message.backfilled, message.ticket)
-            self.store.end_checks(message.backfilled)
-            self._forget_divergent_writes(
-                set(message.backfilled) - self.store.completeness.incomplete
-            )
+            self._finish_backfill(message)
         self.tiering.make_room(now)
+
+    def _begin_stream(self, message: Replicate) -> _Source:
+        """Start tracking the stream that this message opens, in place of the owner's last one."""
+        previous = self._sources.get(message.node)
+        require(previous is None or previous.epoch < message.epoch, "stream epochs only rise")
+
+        source = _Source(message.incarnation, message.epoch)
+        self._sources[message.node] = source
+        return source
+
+    def _apply_clear(self, message: Replicate, now: float) -> Clear:
+        """Apply a message's prefix delete to the slots that this node replicates for its sender.
+
+        Return the prefix delete, limited to those slots.
+        """
+        replicated_slots = {
+            slot
+            for slot, slot_holders in enumerate(self.replica_state.table)
+            if self._node in slot_holders and slot_holders[0] == message.node
+        }
+        slots = sorted(replicated_slots.intersection(message.cleared))
+
+        self.purge.clear(message.prefix, slots, message.cleared_version, now)
+        return Clear(message.prefix, tuple(slots), message.cleared_version)
+
+    def _finish_backfill(self, message: Replicate) -> None:
+        """Record that the owner has sent all entries of some slots, and delete the leftovers."""
+        self.replica_state.backfilled(message.node, message.backfilled, message.ticket)
+        self.store.end_checks(message.backfilled)
+
+        complete_slots = set(message.backfilled) - self.store.completeness.incomplete
+        self._forget_divergent_writes(complete_slots)
 
     def _apply_keeps(self, message: Replicate, sent_at: float) -> None:
         """Make visible the entries on this disk that their owner has declared current."""
@@ -399,25 +497,44 @@ class ReplicationReceiver(Job):
                 self.checks.keep(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
-        """Record the commit of this ledger for which the answers about a message must wait."""
-        ledger = self.store.ledger_index
-        ops = zip(message.keys, message.kinds, message.flags, strict=True)
-        dues = [ledger.due_for((key,)) if is_change(kind, flags) else 0 for key, kind, flags in ops]
-        # A prefix also covers the evicted rows, which have left the index but not yet the disk.
-        due = ledger.last_due if message.cleared else max(dues, default=0)
-        lag.note(message.seq, due, bytes(map(bool, dues)))
-        ledger.note_awaited(due)
+        """Record which commit of this node's ledger will put a message's changes on disk.
 
-    def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
-        """Remember the message's changes, which another replica may lack if the owner dies.
-
-        Forget the earlier changes that, according to the message, have reached all replicas.
+        Until that commit, the owner delays its answers about keys that have an older value there.
         """
-        lag = message.lag
-        due = lag.due if lag and message.seq <= lag.seq else 0
-        self.uncommitted.add(message.incarnation, message.position, ops, clear, due)
-        durable = message.durable if lag else math.inf
-        self.uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
+        ledger = self.store.ledger_index
+
+        # For each change, the number of the commit that it waits for, or 0 if it need not wait.
+        commits = [
+            ledger.due_for((key,)) if is_change(kind, flags) else 0
+            for key, kind, flags in zip(message.keys, message.kinds, message.flags, strict=True)
+        ]
+
+        if message.cleared:
+            # A prefix delete also covers evicted rows, which have left the index but not the disk.
+            required_commit = ledger.last_due
+        else:
+            required_commit = max(commits, default=0)
+
+        lag.note(message.seq, required_commit, has_row=bytes(map(bool, commits)))
+        ledger.note_awaited(required_commit)
+
+    def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
+        """Remember the message's changes, which another replica may be missing if the owner dies.
+
+        Also forget the earlier changes that, according to the message, have reached all replicas.
+        """
+        # Hot path: this turns the batch's columns into one `Op` for each key.
+        ops = [*map(Op._make, zip(message.kinds, *batch, repeat(NO_IDEMPOTENCY_KEY)))]
+
+        # The changes must also be remembered until the owner has committed them to its disk.
+        owner_lag = message.lag
+        required_commit = 0
+        if owner_lag and message.seq <= owner_lag.seq:
+            required_commit = owner_lag.due
+        self.uncommitted.add(message.incarnation, message.position, ops, clear, required_commit)
+
+        completed_commit = message.durable if owner_lag else math.inf
+        self.uncommitted.mark_replicated(message.incarnation, message.replicated, completed_commit)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
         """Delete a previous owner's writes in these slots that the current owner never had.
@@ -428,113 +545,158 @@ class ReplicationReceiver(Job):
             self.store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
-        """Store a message's changes, and return them as columns.
-
-        Their idempotency keys are recorded, so that this node recognizes retries if it becomes the
-        owner.
-        """
-        tiering = self.tiering
+        """Store a message's changes of single keys, and return them as a batch."""
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
-        expiries = [NEVER] * len(slots)
         if message.ttls.count(None) < len(slots):
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
-        columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
+        else:
+            expiries = [NEVER] * len(slots)
+        batch = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
+
         kinds = message.kinds
         if self.store.change_log.slots:
-            are_changes = [kind in _CHANGES for kind in kinds]
-            changed = [*compress(message.keys, are_changes)], [*compress(slots, are_changes)]
-            self.store.change_log.note_keys(*changed)
+            self._log_changed_keys(kinds, batch)
         if OP_COPY in kinds and self.intake.takes_all(message.flags):
+            # No copy will be declined, so the copies can be stored like ordinary writes.
             kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
-        if any(kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
-            for kind, slot, key, version, flags, expires, value in zip(
-                kinds, *columns, strict=True
-            ):
-                if kind == OP_PUT:
-                    tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
-                elif kind == OP_COPY:
-                    self.intake.take(Record(key, version, flags, value), slot, expires, now)
-                elif kind == OP_RESENT:
-                    self.intake.place(Record(key, version, flags, value), slot, expires, now)
-                elif kind == OP_DROP:
-                    self.store.forget(key, slot)
-                elif kind == OP_TOUCH:
-                    self.store.retime(key, slot, expires)
-        marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
-        if BY_KEY in marks:
+
+        # Hot path: a message with only puts (OP_PUT is 0) usually goes to the hot tier in one step.
+        has_only_puts = not any(kinds)
+        is_stored = has_only_puts and self.tiering.put_in_hot(batch)
+        if not is_stored:
+            self._apply_one_by_one(kinds, batch, now)
+
+        # Remember the writes, so that this node recognizes their retries if it becomes the owner.
+        # In an idempotency key, the byte after the client's id is BY_KEY for a plain `set`.
+        markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
+        if BY_KEY in markers:
             self.outbox += sets_in(message)
-        if marks.count(BY_KEY) == len(marks):
-            return columns
-        for at, mark in enumerate(marks):
-            if mark == BY_KEY:
+        if markers.count(BY_KEY) < len(markers):
+            self._remember_results(message, batch, markers)
+
+        return batch
+
+    def _log_changed_keys(self, kinds: bytes, batch: Batch) -> None:
+        """Add the keys that a message changes to the log that is kept for absent members."""
+        is_changing = [kind in _CHANGING_KINDS for kind in kinds]
+        changed_keys = list(compress(batch.keys, is_changing))
+        changed_slots = list(compress(batch.slots, is_changing))
+        self.store.change_log.note_keys(changed_keys, changed_slots)
+
+    def _apply_one_by_one(self, kinds: bytes, batch: Batch, now: float) -> None:
+        """Apply each change in a batch according to its kind (an `OpKind`)."""
+        tiering = self.tiering
+        for kind, slot, key, version, flags, expires, value in zip(kinds, *batch, strict=True):
+            if kind == OP_PUT:
+                tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
+            elif kind == OP_COPY:
+                self.intake.take(Record(key, version, flags, value), slot, expires, now)
+            elif kind == OP_RESENT:
+                self.intake.place(Record(key, version, flags, value), slot, expires, now)
+            elif kind == OP_DROP:
+                self.store.forget(key, slot)
+            elif kind == OP_TOUCH:
+                self.store.retime(key, slot, expires)
+
+    def _remember_results(self, message: Replicate, batch: Batch, markers: bytes) -> None:
+        """Save the results of a message's writes, in case a client retries them on this node.
+
+        ``markers`` has one byte for each write. It is BY_KEY for a plain `set`, which the caller
+        has already recorded.
+        """
+        for index, marker in enumerate(markers):
+            if marker == BY_KEY:
                 continue
-            idempotency_key = message.idempotency_keys[
-                at * IDEMPOTENCY_KEY_BYTES : (at + 1) * IDEMPOTENCY_KEY_BYTES
-            ]
-            if idempotency_key != NO_IDEMPOTENCY_KEY:
-                self._remember_write(
-                    idempotency_key,
-                    slots[at],
-                    message.kinds[at],
-                    message.versions[at],
-                    message.flags[at],
-                    values[at],
-                )
-        return columns
+
+            start = index * IDEMPOTENCY_KEY_BYTES
+            idempotency_key = message.idempotency_keys[start : start + IDEMPOTENCY_KEY_BYTES]
+            if idempotency_key == NO_IDEMPOTENCY_KEY:
+                continue
+
+            self._remember_write(
+                idempotency_key,
+                batch.slots[index],
+                message.kinds[index],
+                batch.versions[index],
+                batch.flags[index],
+                batch.values[index],
+            )
 
     def _remember_write(
         self, idempotency_key: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
         """Rebuild the owner's answer to a replicated write, and save it in case of a retry."""
-        client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
-        fields: Result
+        client_id, request_id, remember_for_s, is_incr = read_idempotency_key(idempotency_key)
+
+        result: Result
         if kind == OP_DROP:
-            fields = Flags((bool(flags),))
+            key_existed = bool(flags)  # The flags of a delete carry its result.
+            result = Flags((key_existed,))
         elif is_incr:
             total = integer_of(value)
             if total is None:
                 return  # not a valid INCR result
-            fields = Counter(found=True, integer=True, value=total, version=version)
+            result = Counter(found=True, integer=True, value=total, version=version)
         else:
-            fields = Stored((version,))
-        self.outbox.append(Remembered(client, rid, left_s, fields, slot))
+            result = Stored((version,))
+
+        self.outbox.append(Remembered(client_id, request_id, remember_for_s, result, slot))
 
     # --- missing entries ------------------------------------------------------------------------
 
     @property
     def is_busy(self) -> bool:
         """Whether a backfill was due at the last tick, or the map has changed since."""
-        return self._is_asking
+        return self._is_requesting_backfill
 
     def tick(self, now: float) -> None:
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
         me = self.view.me
         self.release_unchecked(now)
+
         if self.replica_state.is_fully_synced or me is None:
-            self._is_asking = self.is_put_off = False
+            self._is_requesting_backfill = False
+            self.is_put_off = False
             return
         if now < self._request_at:
             return
-        has_come = self._messages > self._messages_then
-        self._messages_then = self._messages
-        self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
-        self._is_asking = self.is_put_off = False
-        if self.tiering.pressure & Pressure.NO_ROOM:
-            return
-        put_off = self.put_off(now)
-        for owner, wanted in self.replica_state.wanted(now).items():
-            member = self.view.map.member(owner)
-            slots = [s for s in wanted if s not in put_off]
-            self.is_put_off |= len(slots) < len(wanted)
-            if member is not None and slots:
-                self._is_asking = True
-                loss_number = self.store.completeness.loss_number
-                fields = StartBackfill(
-                    self._node, me.incarnation, member.incarnation, tuple(slots), loss_number
-                )
-                self.outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
+
+        # Repeat the request less often while messages are arriving.
+        are_messages_arriving = self._applied_messages > self._messages_at_last_request
+        interval_s = REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S
+        self._request_at = now + interval_s
+        self._messages_at_last_request = self._applied_messages
+
+        self._is_requesting_backfill = False
+        self.is_put_off = False
+        is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
+        if not is_out_of_room:
+            self._request_backfills(me, now)
+
+    def _request_backfills(self, me: Member, now: float) -> None:
+        """Ask each owner to copy its slots that are incomplete here, except the postponed ones."""
+        postponed_slots = self.put_off(now)
+
+        for owner_id, incomplete_slots in self.replica_state.wanted(now).items():
+            slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
+            if len(slots) < len(incomplete_slots):
+                self.is_put_off = True
+
+            owner = self.view.map.member(owner_id)
+            if owner is None or not slots:
+                continue
+
+            self._is_requesting_backfill = True
+            request = StartBackfill(
+                node=self._node,
+                incarnation=me.incarnation,
+                to=owner.incarnation,
+                slots=slots,
+                ticket=self.store.completeness.loss_number,
+            )
+            self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
 
     def put_off(self, now: float) -> set[int]:
         """Return the slots not worth copying here, as their usual node is only restarting."""
@@ -554,17 +716,20 @@ class ReplicationReceiver(Job):
         """
         me = self.view.me
         sender = self.view.map.member(message.node)
-        is_ours = me is not None and me.incarnation == message.to
-        if not is_ours or sender is None or sender.incarnation != message.incarnation:
+        is_for_this_incarnation = me is not None and me.incarnation == message.to
+        is_sender_current = sender is not None and sender.incarnation == message.incarnation
+        if not is_for_this_incarnation or not is_sender_current:
             return _STALE_BACKFILL
+
         table = self.replica_state.table
-        good = tuple(
-            s
-            for s in message.slots
-            if 0 <= s < len(table) and table[s][:1] == (self._node,) and message.node in table[s]
-        )
-        if good:
-            self.backfill.begin(message.node, good, message.ticket)
+        valid_slots = []
+        for slot in message.slots:
+            is_held_by_sender = 0 <= slot < len(table) and message.node in table[slot]
+            if is_held_by_sender and self.replica_state.owner_of(slot) == self._node:
+                valid_slots.append(slot)
+
+        if valid_slots:
+            self.backfill.begin(message.node, tuple(valid_slots), message.ticket)
         return ACK
 
     def counters(self) -> Counters:
@@ -592,26 +757,33 @@ class TemporaryReplicas:
         self._node = node
         self._stopped_at: dict[str, float] = {}
         # The slots that this node has stored without a break since the latest of those stops.
-        self._held: set[int] = set()
+        self._slots_held_since_stop: set[int] = set()
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
         """Track the members that have stopped cleanly, and the slots stored here ever since."""
-        before = self._stopped_at
-        self._stopped_at = {
-            m.id: before.get(m.id, now)
-            for m in tier_map.members
-            if _has_stopped(m) or (m.is_backfilling and m.id in before)
-        }
-        if self._stopped_at:
-            held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
-            self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
+        previous_stops = self._stopped_at
+        self._stopped_at = {}
+        for member in tier_map.members:
+            is_returning = member.is_backfilling and member.id in previous_stops
+            if _has_stopped(member) or is_returning:
+                self._stopped_at[member.id] = previous_stops.get(member.id, now)
+        if not self._stopped_at:
+            return
+
+        held_slots = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
+        newly_stopped = self._stopped_at.keys() - previous_stops.keys()
+        if newly_stopped:
+            self._slots_held_since_stop = held_slots
+        else:
+            self._slots_held_since_stop = held_slots & self._slots_held_since_stop
 
     def expected(self, tier_map: TierMap, now: float) -> set[str]:
         """Return the members that are likely to be back from a planned restart soon."""
         return {
-            m.id
-            for m in tier_map.members
-            if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
+            member.id
+            for member in tier_map.members
+            if member.id in self._stopped_at
+            and _is_expected(member, away_s=now - self._stopped_at[member.id])
         }
 
     def usual_holders(self, tier_map: TierMap, now: float) -> Sequence[tuple[str, ...]]:
@@ -619,10 +791,15 @@ class TemporaryReplicas:
 
         The result is empty if no member is expected back, or during a rebalance.
         """
-        if tier_map.old_ring or not (expected := self.expected(tier_map, now)):
+        if tier_map.old_ring:  # A rebalance is in progress.
             return ()
-        among = serving_nodes(tier_map) | expected
-        return ring_of(tier_map).best(among, tier_map.copies, tier_map.unplaced)
+
+        restarting_members = self.expected(tier_map, now)
+        if not restarting_members:
+            return ()
+
+        candidates = serving_nodes(tier_map) | restarting_members
+        return ring_of(tier_map).best(candidates, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
         """Return the slots not to copy now, as a restarting member will take them back.
@@ -633,13 +810,19 @@ class TemporaryReplicas:
                 synced, so nothing is postponed while any of them serves.
             now: Monotonic seconds.
         """
-        if not (usual := self.usual_holders(tier_map, now)):
+        usual_holders = self.usual_holders(tier_map, now)
+        if not usual_holders:
             return set()
-        serving = {m.id for m in tier_map.serving}
-        is_awaited = not serving.isdisjoint(leaving) or any(map(_is_draining, tier_map.serving))
-        if is_awaited or self._node not in serving:
+
+        serving = {member.id for member in tier_map.serving}
+        is_handover_waiting = not serving.isdisjoint(leaving)
+        is_drain_waiting = any(_is_draining(member) for member in tier_map.serving)
+        if is_handover_waiting or is_drain_waiting or self._node not in serving:
             return set()
-        return {slot for slot in self._held if self._node not in usual[slot]}
+
+        return {
+            slot for slot in self._slots_held_since_stop if self._node not in usual_holders[slot]
+        }
 
 
 def _expects_slots(member: Member) -> bool:
@@ -656,7 +839,9 @@ def _is_expected(member: Member, away_s: float) -> bool:
     """
     if not member.is_backfilling:
         return away_s < RESTART_S
-    return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S
+
+    can_receive_copies = not member.out_of_sync and member.tier(Tier.COLD).is_usable
+    return can_receive_copies and away_s < BACKFILLED_S
 
 
 def _has_stopped(member: Member) -> bool:

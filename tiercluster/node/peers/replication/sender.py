@@ -1,4 +1,4 @@
-"""The owner's side of replication: one stream of numbered messages to each replica node.
+"""The owner's side of replication: sends changes to replicas, and holds answers until confirmed.
 
 A stream (`stream`) is a reliable queue over links that may lose messages. The receiver applies
 message n + 1 only after n, so at any time it has exactly what this node had at some earlier time.
@@ -50,7 +50,18 @@ from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .barriers import Barriers
 from .contact import Contact
-from .stream import OP_BYTES, Clear, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
+from .stream import (
+    OP_BYTES,
+    Clear,
+    HeldAnswer,
+    HeldAnswers,
+    Keep,
+    Message,
+    Op,
+    Stream,
+    cost_of,
+    key_of,
+)
 from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
@@ -61,9 +72,13 @@ MAX_UNREPLICATED_BYTES = 64 * 2**20
 # The same for the messages that await one replica's ledger. Without a quorum, nobody can void it.
 MAX_BARRIERS = 4096
 
+_ALL_KEYS = b""  # the selector that matches every key
+
 # An owner's requests to this node as its replica. Our own streams do not concern their answers.
-_OF_OWNERS = frozenset((Kind.REPLICATE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
-_op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
+_REQUESTS_FROM_OWNERS = frozenset(
+    (Kind.REPLICATE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS)
+)
+_make_op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
 class OwnedSlots:
@@ -75,7 +90,11 @@ class OwnedSlots:
 
     def __init__(self, node: str, table: Choices = ()) -> None:
         self.table = table
-        self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
+        self.replicas = {
+            slot: holders[1:]
+            for slot, holders in enumerate(table)
+            if holders and holders[0] == node
+        }
         self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
@@ -110,17 +129,20 @@ class ReplicationSender(Job):
         self.uncommitted = UncommittedSuffix()
         self._position = 0  # bytes queued in slots with more than one replica
         # The position up to which all replicas have confirmed; never above `_position`.
-        self._replicated = 0
+        self._replicated_position = 0
         # By replica, its last `Pressure` flags. Replicas without any are left out.
         self._pressure: dict[str, int] = {}
         # The members whose cold tier is readable.
-        self._with_disk: set[str] = set()
+        self._members_with_disk: set[str] = set()
         self.is_pressed = False
         self.contact = Contact()
         self._answers = HeldAnswers(outbox)
         self._barriers = Barriers(self._answers, change_log)
         self.now = 0.0
-        self.sent = self.resent = self.refused = 0
+        # Numbers of messages, for `counters`.
+        self.sent = 0
+        self.resent = 0
+        self.refused = 0
 
     # --- the map --------------------------------------------------------------------------------
 
@@ -134,8 +156,6 @@ class ReplicationSender(Job):
     ) -> None:
         """Apply a new tier map: open and close replication streams to match the replicas.
 
-        Responses that wait for replication are failed if their keys now have another owner.
-
         Args:
             tier_map: The new map.
             incarnation: This node's incarnation, or "" if it has none.
@@ -145,48 +165,80 @@ class ReplicationSender(Job):
         """
         self.now = now
         if incarnation != self._incarnation:
-            self._answers.fail_all()
-            self._strike(b"")
-            self._streams.clear()
-            self._barriers.raised.clear()
-            self._replicated = self._position
-            self.contact.clear(now)
-            self._incarnation = incarnation
-        before = self.owned
-        if table is not before.table:
-            self.owned = OwnedSlots(self._node, table)
-        if before.replicas != self.owned.replicas:
-            self._strike(b"")
-            self._keep_unconfirmed(before.replicas.keys() - self.owned.replicas.keys())
-        self._with_disk = {m.id for m in tier_map.members if m.tier(Tier.COLD).is_readable}
+            self._reset_for_incarnation(incarnation, now)
+        self._update_owned_slots(table)
+        self._members_with_disk = {
+            member.id for member in tier_map.members if member.tier(Tier.COLD).is_readable
+        }
+
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
-        # This comes before any stream ends, because that counts as a confirmation:
+        # This comes before any stream ends, because ending a stream counts as a confirmation:
         # 1. We send a write to replica B, and hold its answer.
-        # 2. A map makes B the owner. B has applied it first, and refuses the write.
+        # 2. A map makes B the owner. B has applied the map first, and refuses the write.
         # 3. Our stream to B ends. If that released the answer, the client would be told of a write
-        #    that the owner lacks.
+        #    that the owner does not have.
         self._give_up_moved(is_same_ring)
-        up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
-        self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
-        ended = [
-            self._streams.pop(node)
-            for node, stream in list(self._streams.items())
-            if node not in self.owned.peers or up[node].incarnation != stream.to
-        ]
+
+        peer_incarnations = {
+            member.id: member.incarnation
+            for member in tier_map.members
+            if member.state is NodeState.UP and member.id != self._node
+        }
+        self.contact.use_members(peer_incarnations, tier_map.version, now)
+        self._update_streams(peer_incarnations, logs, now)
+        self._check_invariants()
+
+    def _reset_for_incarnation(self, incarnation: str, now: float) -> None:
+        """Drop all streams and fail all waiting answers, because this node has left or rejoined."""
+        self._answers.fail_all()
+        self._invalidate_watches(_ALL_KEYS)
+        self._streams.clear()
+        self._barriers.raised.clear()
+        self._replicated_position = self._position
+        self.contact.clear(now)
+        self._incarnation = incarnation
+
+    def _update_owned_slots(self, table: Choices) -> None:
+        """Work out from a new table of holders which slots this node owns, and their replicas."""
+        previous = self.owned
+        if table is not previous.table:
+            self.owned = OwnedSlots(self._node, table)
+
+        if previous.replicas != self.owned.replicas:
+            self._invalidate_watches(_ALL_KEYS)
+            lost_slots = previous.replicas.keys() - self.owned.replicas.keys()
+            self._remember_unconfirmed(lost_slots)
+
+    def _update_streams(
+        self, peer_incarnations: dict[str, str], logs: Sequence[SlotHistory], now: float
+    ) -> None:
+        """Begin and end streams, so that there is exactly one for each current replica.
+
+        Args:
+            peer_incarnations: The incarnation of each other member that is UP.
+            logs: The logs of changed keys to send to the replicas ahead of any later change.
+            now: Monotonic seconds.
+        """
+        obsolete_streams: list[Stream] = []
+        for node, stream in list(self._streams.items()):
+            if node not in self.owned.peers or peer_incarnations[node] != stream.to:
+                obsolete_streams.append(self._streams.pop(node))
+
         for node in self.owned.peers:
             if node not in self._streams:
-                self._begin(node, up[node].incarnation, now)
-        # The logs come before the answers that the ended streams release:
-        # 1. We send a delete to B, which is frozen. C takes its place, and we acknowledge.
-        # 2. We die, and B returns with the value. C's own log would not name the key.
+                self._begin(node, peer_incarnations[node], now)
+
+        # Queue the logs first, because ending a stream releases the answers that waited for it:
+        # 1. We send a delete to B, which is frozen. C replaces B, and we acknowledge the delete.
+        # 2. We die, and B returns with the value. C's own log would not list the key.
         self.send_logs(logs)
-        for stream in ended:
+        for stream in obsolete_streams:
             self._end(stream)
-        self._forget_moved()
-        for node in self._pressure.keys() - self._streams.keys():
-            self._set_pressure(node, 0)
-        self._check_invariants()
+
+        self._drop_changes_of_moved_slots()
+        for former_replica in self._pressure.keys() - self._streams.keys():
+            self._set_pressure(former_replica, flags=0)
 
     def _check_invariants(self) -> None:
         """Raise `InvariantError` if the streams do not fit the map.
@@ -195,13 +247,11 @@ class ReplicationSender(Job):
         message would wait forever.
         """
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
-        is_waiting = self._answers.has_dirty or (
-            len(self._answers) > 0 and not self._barriers.raised
-        )
-        require(
-            not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
-            "keys and answers wait only for unconfirmed messages",
-        )
+
+        answers_wait_for_messages = len(self._answers) > 0 and not self._barriers.raised
+        if self._answers.has_dirty or answers_wait_for_messages:
+            has_unconfirmed = any(stream.unconfirmed for stream in self._streams.values())
+            require(has_unconfirmed, "keys and answers wait only for unconfirmed messages")
 
     def send_uncommitted(self) -> None:
         """Resend the previous owner's last changes in the slots that this node has taken over.
@@ -209,14 +259,19 @@ class ReplicationSender(Job):
         The other replicas of the previous owner may lack those changes.
         """
         clears, ops = self.uncommitted.pop(self.owned.replicas)
+
         for clear in clears:
-            self.clear(*clear)
+            self.clear(clear.selector, clear.slots, clear.version)
+
         for op in ops:
-            self._queue(op._replace(kind=OP_RESENT) if op.kind == OP_PUT else op)
+            if op.kind == OP_PUT:
+                self._queue(op._replace(kind=OP_RESENT))
+            else:
+                self._queue(op)
 
     def unreplicated(self) -> list[Change]:
         """Return the changes that may not have reached every copy, to be saved at a clean stop."""
-        self._keep_unconfirmed(set(self.owned.replicas))
+        self._remember_unconfirmed(set(self.owned.replicas))
         return self.uncommitted.changes()
 
     def inherit(self, incarnation: str, changes: Iterable[Change]) -> None:
@@ -228,19 +283,20 @@ class ReplicationSender(Job):
         for source, ops, clear in changes:
             # Position 1: the owner sends the change again at position 0, and reports 1 or more once
             # all replicas have confirmed it.
-            self.uncommitted.add(source, 1, ops, clear)
+            self.uncommitted.add(source, position=1, ops=ops, clear=clear)
 
-    def _keep_unconfirmed(self, lost: set[int]) -> None:
+    def _remember_unconfirmed(self, lost_slots: set[int]) -> None:
         """Remember the changes that replicas have not confirmed in slots that this node gives up.
 
-        The new owner may lack them, and this node may own the slots again.
+        The new owner may be missing those changes, and this node may own the slots again.
         """
-        for message in self._unconfirmed():
-            ops = [op for op in message.ops if op.slot in lost]
+        for message in self._unconfirmed_messages():
+            ops = [op for op in message.ops if op.slot in lost_slots]
             clear = message.clear
-            if clear:
-                clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
-            self.uncommitted.add(self._incarnation, 0, ops, clear)
+            if clear is not None:
+                clear = clear._replace(slots=tuple(lost_slots.intersection(clear.slots)))
+
+            self.uncommitted.add(self._incarnation, position=0, ops=ops, clear=clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
         """Start a stream to incarnation ``to`` of a replica."""
@@ -254,7 +310,7 @@ class ReplicationSender(Job):
 
         That is safe because the node is gone, has restarted, or no longer replicates our slots.
         """
-        self._barriers.lift(stream, inf, inf)
+        self._barriers.lift(stream, applied=inf, durable=inf)
         self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
@@ -263,20 +319,25 @@ class ReplicationSender(Job):
         If the hash ring has changed, also fail those that cover all keys, such as listings: they
         may miss keys that this node has gained.
         """
-        owns = self.owned.has_all
-        self._answers.give_up(
-            lambda held: not owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
-        )
 
-    def _forget_moved(self) -> None:
-        """Drop queued changes of slots no longer owned here, or no longer kept by their recipient.
+        def has_moved(answer: HeldAnswer) -> bool:
+            keys = answer.origin.keys
+            if keys:
+                return not self.owned.has_all(keys)
+            return not is_same_ring
 
-        Resent under the new map, such a change could overwrite a newer value. Messages keep their
-        numbers, so the streams have no holes.
+        self._answers.give_up(has_moved)
+
+    def _drop_changes_of_moved_slots(self) -> None:
+        """Drop the queued changes of slots that have moved away from this node or from the replica.
+
+        If such a change were resent under the new map, it could overwrite a newer value. Messages
+        keep their numbers, so the streams have no holes.
         """
         for node, stream in self._streams.items():
-            gone = stream.forget(partial(self.owned.is_kept_by, node))
-            self._answers.confirmed(map(key_of, gone))
+            is_replicated = partial(self.owned.is_kept_by, node)
+            dropped_ops = stream.forget(is_replicated)
+            self._answers.confirmed(op.key for op in dropped_ops)
 
     # --- what the replicas have -----------------------------------------------------------------
 
@@ -298,21 +359,27 @@ class ReplicationSender(Job):
             slot: The entry's slot.
             needs_disk: Whether the entry fits only on disk.
         """
-        return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
+        return any(
+            not needs_disk or node in self._members_with_disk for node in self.replicas_of(slot)
+        )
 
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
-        """Prepare to ask the replicas for these keys, so that an outdated answer can be recognized.
+        """Prepare to read these keys from the replicas, so that outdated results can be recognized.
 
-        A key is put into ``entries`` only if it has no unconfirmed change, and is removed as soon
-        as it changes, until `unwatch`. A replica's answer is valid for the keys that are still
-        there.
+        Each key for which the replicas are up to date is added to ``entries``. Until `unwatch` is
+        called, a key is removed again as soon as it changes. A replica's result is therefore valid
+        for exactly the keys that are still in ``entries`` when it arrives.
         """
-        cleared = self.unconfirmed_clears()
-        if unpeered := self.unpeered():
-            keys = [key for key in keys if slot_of(key) not in unpeered]
+        pending_clears = self.unconfirmed_clears()
+        slots_awaiting_logs = self.unpeered()
+        if slots_awaiting_logs:
+            keys = [key for key in keys if slot_of(key) not in slots_awaiting_logs]
+
         for key in keys:
-            if not self._answers.is_dirty((key,)) and not any_selects(cleared, key):
+            has_unconfirmed_change = self._answers.is_dirty((key,))
+            if not has_unconfirmed_change and not any_selects(pending_clears, key):
                 entries[key] = None
+
         if entries:
             self._answers.watches[id(entries)] = entries
 
@@ -320,7 +387,7 @@ class ReplicationSender(Job):
         """Stop tracking local writes to keys that were being read from replicas (see `watch`)."""
         self._answers.watches.pop(id(entries), None)
 
-    def _strike(self, selector: bytes) -> None:
+    def _invalidate_watches(self, selector: bytes) -> None:
         """Invalidate the pending reads from replicas (see `watch`) of the selected keys."""
         for entries in self._answers.watches.values():
             for key in [key for key in entries if selects(selector, key)]:
@@ -332,15 +399,20 @@ class ReplicationSender(Job):
         Each key maps to whether it exists after its last change. `ReplicaReads.keys` corrects the
         replicas' listings with the result.
         """
-        ops = (op for message in self._unconfirmed() for op in message.ops)
-        return {op.key: op.kind != OP_DROP and op.expires > now for op in ops if op.slot in slots}
+        exists_by_key: dict[bytes, bool] = {}
+        for message in self._unconfirmed_messages():
+            for op in message.ops:
+                if op.slot in slots:
+                    exists_by_key[op.key] = op.kind != OP_DROP and op.expires > now
+        return exists_by_key
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
         """Return the selectors of the prefix deletes that some replica has not confirmed.
 
         A replica's answer about a selected key could bring a deleted entry back.
         """
-        return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
+        messages = self._unconfirmed_messages()
+        return tuple([message.clear.selector for message in messages if message.clear])
 
     def unconfirmed_versions(self) -> set[int]:
         """Return the versions of the changes that some replica may not have yet.
@@ -348,10 +420,10 @@ class ReplicationSender(Job):
         Copies sent by a backfill are left out, because their receiver knows that it lacks entries
         until the backfill ends.
         """
-        ops = (op for message in self._unconfirmed() for op in message.ops)
+        ops = (op for message in self._unconfirmed_messages() for op in message.ops)
         return {op.version for op in ops if op.kind != OP_COPY}
 
-    def _unconfirmed(self) -> list[Message]:
+    def _unconfirmed_messages(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]
 
     # --- peering --------------------------------------------------------------------------------
@@ -362,13 +434,26 @@ class ReplicationSender(Job):
         return self._ledger_index.durable
 
     def unsettled(self) -> tuple[list[bytes], list[Clear]]:
-        """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
-        changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
-        changes += [(tuple(message.ops), message.clear) for message in self._unconfirmed()]
-        keys = [op.key for ops, _ in changes for op in ops if op.kind != OP_COPY]
-        clears = [clear for _, clear in changes if clear]
-        keys += [key for barrier in self._barriers.raised for key in barrier.keys]
-        clears += [barrier.clear for barrier in self._barriers.raised if barrier.clear]
+        """Return the changed keys and prefix deletes that may not be safe on every holder yet."""
+        keys: list[bytes] = []
+        clears: list[Clear] = []
+
+        # Changes that another holder may not have received.
+        batches: list[Change | Message] = [
+            *self.uncommitted.changes(),
+            *self._unconfirmed_messages(),
+        ]
+        for batch in batches:
+            keys += [op.key for op in batch.ops if op.kind != OP_COPY]
+            if batch.clear:
+                clears.append(batch.clear)
+
+        # Changes that a replica has received, but has not yet committed to its disk.
+        for barrier in self._barriers.raised:
+            keys.extend(barrier.keys)
+            if barrier.clear:
+                clears.append(barrier.clear)
+
         return keys, clears
 
     def send_logs(self, logs: Sequence[SlotHistory]) -> None:
@@ -377,10 +462,13 @@ class ReplicationSender(Job):
         Responses to clients about those keys wait until the replica has confirmed the logs.
         """
         for node, stream in self._streams.items():
-            if theirs := [log for log in logs if self.owned.is_kept_by(node, log.slot)]:
-                stream.put_logs(theirs, self.now)
-                slots = frozenset(log.slot for log in theirs)
-                self._barriers.await_logs(stream, slots, self._position)
+            replica_logs = [log for log in logs if self.owned.is_kept_by(node, log.slot)]
+            if not replica_logs:
+                continue
+
+            stream.put_logs(replica_logs, self.now)
+            slots = frozenset(log.slot for log in replica_logs)
+            self._barriers.await_logs(stream, slots, self._position)
 
     def unpeered(self) -> set[int]:
         """Return the slots whose log of changed keys some replica has not confirmed yet.
@@ -390,20 +478,31 @@ class ReplicationSender(Job):
         """
         return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
 
-    def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
-        """Make answers wait for the confirmed messages that a replica has yet to commit."""
-        if reply.applied + len(stream.unconfirmed) < stream.seq:  # a later reply has overtaken it
-            return
-        lag = reply.lag
-        for message in messages:
-            if lag and message.seq <= lag.seq:
-                self._barriers.await_commit(stream, message, lag)
-        self._barriers.lift(stream, reply.applied, reply.durable if lag else inf)
+    def _update_barriers(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
+        """Make answers wait for the messages that a replica has applied, but not put on disk yet.
 
-    def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
-        prefix = message.clear[0] if message.clear else b""
-        due = self._ledger_index.due_for((*map(key_of, message.ops), prefix))
-        stream.own_lag.note(message.seq, due)
+        Also release the answers for which the replica's disk has caught up. ``messages`` are the
+        messages that ``reply`` has just confirmed.
+        """
+        last_confirmed_seq = stream.seq - len(stream.unconfirmed)
+        if reply.applied < last_confirmed_seq:
+            return  # A later reply has overtaken this one.
+
+        lag = reply.lag
+        if lag is None:  # Nothing is waiting for the replica's disk.
+            self._barriers.lift(stream, reply.applied, durable=inf)
+            return
+
+        for message in messages:
+            if message.seq <= lag.seq:
+                self._barriers.await_commit(stream, message, lag)
+        self._barriers.lift(stream, reply.applied, reply.durable)
+
+    def _report_own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
+        """Return which messages, including this one, are not on this node's disk yet, if any."""
+        selector = message.clear.selector if message.clear else b""
+        required_commit = self._ledger_index.due_for((*map(key_of, message.ops), selector))
+        stream.own_lag.note(message.seq, required_commit)
         return stream.own_lag.report(self._ledger_index)
 
     # --- back-pressure --------------------------------------------------------------------------
@@ -430,16 +529,19 @@ class ReplicationSender(Job):
         self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
 
     def is_full(self, slots: Sequence[int]) -> bool:
-        """Whether a replica of one of these slots is too far behind to take more."""
+        """Return whether a replica of one of these slots is too far behind to take more writes."""
         barriers = self._barriers
         for stream in self._streams.values():
-            is_full = stream.is_full or (barriers.raised and barriers.count(stream) >= MAX_BARRIERS)
-            if is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+            is_disk_behind = barriers.raised and barriers.count(stream) >= MAX_BARRIERS
+            is_overloaded = stream.is_full or is_disk_behind
+            if is_overloaded and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
-        is_behind = self._position - self._replicated > MAX_UNREPLICATED_BYTES
-        return is_behind and self._has_several(slots)
 
-    def _has_several(self, slots: Sequence[int]) -> bool:
+        # Also limit how far the replicas of one slot can differ from each other.
+        unreplicated_bytes = self._position - self._replicated_position
+        return unreplicated_bytes > MAX_UNREPLICATED_BYTES and self._has_several_replicas(slots)
+
+    def _has_several_replicas(self, slots: Sequence[int]) -> bool:
         """Return whether any of these slots has several replicas, which can then diverge."""
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
 
@@ -458,7 +560,9 @@ class ReplicationSender(Job):
             expires: Its expiry in monotonic seconds, or NEVER.
             value: Its value.
         """
-        self._queue(_op((OP_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY)))
+        self._queue(
+            _make_op((OP_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY))
+        )
 
     def adopt(self, slot: int, key: bytes, found: Found) -> None:
         """Replicate a previous owner's write, found on a replica, as if this node had made it.
@@ -466,7 +570,7 @@ class ReplicationSender(Job):
         The key is also added to the log of changes that is kept for absent members.
         """
         self._change_log.note_keys((key,), (slot,))
-        self.put(slot, key, *found[:4])
+        self.put(slot, key, found.version, found.flags, found.expires, found.value)
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
         """Replicate the new values of a write to one or more keys.
@@ -474,18 +578,24 @@ class ReplicationSender(Job):
         Like `put` for each key, but keys with the same replicas are queued together, which is
         faster.
         """
-        if len(batch.keys) == 1:  # there is nothing to group
+        if len(batch.keys) == 1:
+            # Hot path: most writes have a single key, and need no grouping.
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            self._queue(_op((OP_PUT, slot, key, version, flags, expires, value, idempotency_key)))
+            self._queue(
+                _make_op((OP_PUT, slot, key, version, flags, expires, value, idempotency_key))
+            )
             return
-        replicas = self.owned.replicas
-        by_replicas = defaultdict[tuple[str, ...], list[Op]](list)
-        for op in map(_op, zip(repeat(OP_PUT), *batch, repeat(idempotency_key))):
-            by_replicas[replicas.get(op.slot, ())].append(op)
-        for nodes, ops in by_replicas.items():
-            if len(nodes) > 1:
+
+        replicas_by_slot = self.owned.replicas
+        ops_by_replicas = defaultdict[tuple[str, ...], list[Op]](list)
+        # Hot path: this turns the batch's columns into one `Op` for each key.
+        for op in map(_make_op, zip(repeat(OP_PUT), *batch, repeat(idempotency_key))):
+            ops_by_replicas[replicas_by_slot.get(op.slot, ())].append(op)
+
+        for replicas, ops in ops_by_replicas.items():
+            if len(replicas) > 1:  # The position counts only the bytes that go to several replicas.
                 self._position += cost_of(ops)
-            for node in nodes:
+            for node in replicas:
                 self._streams[node].put_all(ops, self.now)
                 self._answers.queued(map(key_of, ops))
 
@@ -505,15 +615,18 @@ class ReplicationSender(Job):
                 after a failover.
             idempotency_key: Identifies the client's request, if there is one.
         """
-        self._queue(_op((OP_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
+        # A delete has no version, expiry or value. On the wire, its flags carry its result.
+        version = 0
+        flags = was_there
+        self._queue(_make_op((OP_DROP, slot, key, version, flags, NEVER, b"", idempotency_key)))
 
     def evict(self, slot: int, key: bytes) -> None:
         """Have the replicas follow an eviction. No answer waits for their ledgers to do so."""
-        self._queue(_op((OP_DROP, slot, key, 0, EVICTION, NEVER, b"", NO_IDEMPOTENCY_KEY)))
+        self._queue(_make_op((OP_DROP, slot, key, 0, EVICTION, NEVER, b"", NO_IDEMPOTENCY_KEY)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
-        self._queue(_op((OP_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
+        self._queue(_make_op((OP_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for ``nodes``, by default all replicas of the change's slot.
@@ -521,20 +634,23 @@ class ReplicationSender(Job):
         The key counts as unconfirmed (see `must_wait`) until those nodes confirm the change.
         """
         replicas = self.owned.replicas.get(op.slot, ())
-        if len(replicas) > 1:
+        if len(replicas) > 1:  # The position counts only the bytes that go to several replicas.
             self._position += cost_of((op,))
-        for node in nodes or replicas:
+
+        recipients = nodes or replicas
+        for node in recipients:
             self._streams[node].put(op, self.now)
             self._answers.queued((op.key,))
 
     def clear(self, selector: bytes, slots: Sequence[int], version: int) -> None:
         """Replicate the removal of the selected entries, up to this version."""
-        self._strike(selector)
-        if self._has_several(slots):
+        self._invalidate_watches(selector)
+        if self._has_several_replicas(slots):
             self._position += OP_BYTES
+
         for node, stream in self._streams.items():
-            held = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-            stream.put_clear((selector, held, version), self.now)
+            replica_slots = tuple(slot for slot in slots if self.owned.is_kept_by(node, slot))
+            stream.put_clear(Clear(selector, replica_slots, version), self.now)
 
     def send_backfill(
         self,
@@ -552,12 +668,14 @@ class ReplicationSender(Job):
         If ``is_optional`` is true, a replica with a full disk may decline the entry. Otherwise it
         treats the entry as a write.
         """
-        if self.owned.is_kept_by(node, slot):
-            kind = OP_COPY if is_optional else OP_PUT
-            self._queue(
-                Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
-            )
-            self._streams[node].note_copy()
+        if not self.owned.is_kept_by(node, slot):
+            return
+
+        kind = OP_COPY if is_optional else OP_PUT
+        # Hot path: this runs for every entry of a backfill.
+        op = Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY)
+        self._queue(op, nodes=(node,))
+        self._streams[node].note_copy()
 
     def has_copies_ahead(self, node: str) -> bool:
         """Return whether a new write to this replica would queue behind background copies."""
@@ -571,16 +689,17 @@ class ReplicationSender(Job):
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:
         """Tell one replica, as part of its backfill, which entries on its disk are current."""
-        good = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
-        if good and (stream := self._streams.get(node)):
-            stream.keep(good, self.now)
+        stream = self._streams.get(node)
+        replica_keeps = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
+        if stream is not None and replica_keeps:
+            stream.keep(replica_keeps, self.now)
 
     def backfilled(self, node: str, slots: tuple[int, ...], loss_number: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
-        good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-        if stream is not None and good:
-            stream.put_backfilled(good, loss_number, self.now)
+        replica_slots = tuple(slot for slot in slots if self.owned.is_kept_by(node, slot))
+        if stream is not None and replica_slots:
+            stream.put_backfilled(replica_slots, loss_number, self.now)
 
     def backlog(self, node: str) -> int:
         """Return the bytes that a replica has yet to confirm, or -1 if it has no stream.
@@ -591,7 +710,7 @@ class ReplicationSender(Job):
         stream = self._streams.get(node)
         if stream is None:
             return -1
-        return max(stream.size, self._position - self._replicated)
+        return max(stream.size, self._position - self._replicated_position)
 
     def epoch(self, node: str) -> int:
         """Return the serial number of the replication stream to this node; 0 if there is none.
@@ -609,12 +728,14 @@ class ReplicationSender(Job):
         return self.is_pressed or any(barrier.due for barrier in self._barriers.raised)
 
     def must_wait(self, origin: Origin) -> bool:
-        """Whether the answer to this request could show a change that a replica may lack."""
-        if origin.kind in _OF_OWNERS:
-            return False
+        """Return whether the answer to a request could show a change that is not replicated yet."""
+        if origin.kind in _REQUESTS_FROM_OWNERS:
+            return False  # This node is answering as a replica, so its own streams do not matter.
+
         if self._barriers.raised and self._barriers.holding(origin):
             return True
-        if not origin.keys:
+
+        if not origin.keys:  # A request without keys, such as a listing, may concern any key.
             return any(stream.unconfirmed for stream in self._streams.values())
         return self._answers.is_dirty(origin.keys)
 
@@ -626,7 +747,9 @@ class ReplicationSender(Job):
         """
         if self._answers.has_dirty or self._barriers.raised:
             return True
-        for stream in self._streams.values():  # noqa: SIM110 - asked for each request
+
+        # Hot path: this runs for each request, and a loop is quicker than `any`.
+        for stream in self._streams.values():  # noqa: SIM110
             if stream.unconfirmed or stream.own_lag.due:
                 return True
         return False
@@ -636,10 +759,14 @@ class ReplicationSender(Job):
 
         Thus no client sees a change that could be lost with this node (invariant I4).
         """
-        newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
+        # Messages are confirmed in order, so it is enough to wait for each stream's newest one.
+        wait_lists = [
+            stream.unconfirmed[-1].held for stream in self._streams.values() if stream.unconfirmed
+        ]
         if self._barriers.raised:
-            newest += self._barriers.holding(origin)
-        self._answers.hold(origin, answer, newest)
+            wait_lists += self._barriers.holding(origin)
+
+        self._answers.hold(origin, answer, wait_lists)
 
     # --- the streams ----------------------------------------------------------------------------
 
@@ -660,17 +787,27 @@ class ReplicationSender(Job):
     def _send(self, stream: Stream, message: Message, now: float) -> None:
         """Send one message or query to a replica.
 
-        The message carries the time on the replica's clock, from which TTLs count. It also says how
-        much this node has queued, how much all replicas have confirmed, and what this node has
-        committed to disk. The replica can then forget the changes that it kept for resending after
-        a failover.
+        The message also says what all replicas have confirmed, and what this node has committed to
+        disk. The replica can then forget the changes that it kept for resending after a failover.
         """
         self.sent += 1
-        sent_ms = self.contact.clock_ms(stream.node, now)
-        may_lag = self._ledger_index.dirty or self._ledger_index.cleared or stream.own_lag.due
-        lag = self._own_lag(stream, message) if may_lag else None
-        marks = sent_ms, self._position, self._replicated, lag, self._ledger_index.durable
-        fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
+        ledger = self._ledger_index
+        replica_clock_ms = self.contact.clock_ms(stream.node, now)
+
+        may_have_uncommitted = ledger.dirty or ledger.cleared or stream.own_lag.due
+        lag = self._report_own_lag(stream, message) if may_have_uncommitted else None
+
+        fields, body = stream.pack(
+            message,
+            node=self._node,
+            incarnation=self._incarnation,
+            now=now,
+            sent_ms=replica_clock_ms,
+            position=self._position,
+            replicated=self._replicated_position,
+            lag=lag,
+            durable=ledger.durable,
+        )
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
@@ -680,23 +817,23 @@ class ReplicationSender(Job):
             stream.not_sent(seq, now)
 
     def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
-        """Record how far a replica has applied the stream, and release the answers that waited.
-
-        A report about an earlier stream is ignored.
-        """
+        """Record how far a replica has applied its stream, and release the answers that waited."""
         stream = self._streams.get(node)
-        if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
-            return
-        messages = stream.confirm(reply, now)
+        if stream is None or reply.incarnation != stream.to or reply.epoch != stream.epoch:
+            return  # The reply is about a stream that has ended.
+
+        confirmed_messages = stream.confirm(reply, now)
+
         if reply.durable:
             self.contact.note_commit(node, reply.durable)
-        if reply.why:
+        if reply.why:  # The replica gives a reason only when it refuses a message.
             self.refused += 1
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
         if reply.lag or self._barriers.raised:
-            self._note_lag(stream, reply, messages)
-        self._mark_replicated(messages)
+            self._update_barriers(stream, reply, confirmed_messages)
+
+        self._mark_replicated(confirmed_messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
         """Stop waiting for messages that a replica has confirmed or no longer needs.
@@ -706,33 +843,48 @@ class ReplicationSender(Job):
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
             self._answers.count_confirmation(message.held)
-        if self._replicated < self._position:
-            oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
-            oldest += [barrier.position for barrier in self._barriers.raised]
-            self._replicated = min(oldest, default=self._position)
+
+        if self._replicated_position < self._position:
+            # Everything before the oldest unconfirmed message or barrier is on all replicas.
+            pending_positions = [
+                stream.unconfirmed[0].position
+                for stream in self._streams.values()
+                if stream.unconfirmed
+            ]
+            pending_positions += [barrier.position for barrier in self._barriers.raised]
+            self._replicated_position = min(pending_positions, default=self._position)
 
     def tick(self, now: float) -> None:
-        """Query replicas whose confirmations are overdue, and poll those under `Pressure`.
+        """Poll idle replicas, and query the replicas whose confirmations are overdue.
 
-        A replica reports its pressure in confirmations, so an idle stream gets an empty message.
-        Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
-        alone needs no poll (`note_room`).
+        A replica reports that it is overloaded only in its confirmations. Without polling, writes
+        and backfills would keep waiting after the overload has ended.
         """
         for stream in self._streams.values():
-            if not stream.unconfirmed and now >= stream.waiting_since + self._poll_s(stream):
+            is_idle = not stream.unconfirmed
+            if is_idle and now >= stream.waiting_since + self._poll_interval_s(stream):
                 stream.poll(now)
-            if query := stream.due_query(now):
+
+            query = stream.due_query(now)
+            if query is not None:
                 self._send(stream, query, now)
 
-    def _poll_s(self, stream: Stream) -> float:
-        """Return after how many seconds to poll an idle replica with an empty message."""
+    def _poll_interval_s(self, stream: Stream) -> float:
+        """Return after how many seconds to send an idle replica an empty message; inf for never."""
+        # NO_ROOM alone needs no polling: the replica asks for a backfill once it has room again.
         if self.pressure_of(stream.node) > Pressure.NO_ROOM:
             return POLL_S
-        # Until the replica hears of our commit, it would log those keys as changed if we left.
-        if 0 < stream.own_lag.due <= self._ledger_index.durable:
+
+        # Until the replica hears of our commit, it would log the keys as changed if we left.
+        has_commit_to_report = 0 < stream.own_lag.due <= self._ledger_index.durable
+        if has_commit_to_report:
             return POLL_S
-        # The report of a replica's commit may be lost.
-        return SETTLE_S if stream.is_unsettled or self._barriers.count(stream) else inf
+
+        # A barrier waits for the replica's report of its commit, and that report may be lost.
+        if stream.is_unsettled or self._barriers.count(stream):
+            return SETTLE_S
+
+        return inf
 
     # --- peers that do not answer ---------------------------------------------------------------
 
@@ -744,7 +896,11 @@ class ReplicationSender(Job):
 
     def awaited(self, since: float) -> list[str]:
         """Return the replicas that owe a confirmation and have sent none since ``since``."""
-        return [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
+        return [
+            stream.node
+            for stream in self._streams.values()
+            if stream.is_sending and stream.waiting_since < since
+        ]
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
         """Return the members that answered no ping, or confirmed nothing new, for ``after_s``.
@@ -764,6 +920,6 @@ class ReplicationSender(Job):
             ("copies_sent", self.sent),
             ("copies_resent", self.resent),
             ("copies_refused", self.refused),
-            ("copies_unconfirmed_bytes", sum(s.size for s in self._streams.values())),
+            ("copies_unconfirmed_bytes", sum(stream.size for stream in self._streams.values())),
             ("answers_waiting_for_copies", len(self._answers)),
         )

@@ -1,4 +1,4 @@
-"""One stream of numbered messages to one replica node, and the answers that wait for it.
+"""The queue of numbered messages from an owner to one replica, and the answers that wait for it.
 
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
 
@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from itertools import chain, islice
+from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -55,7 +55,25 @@ OP_BYTES = 64  # counted for each op in addition to its key and value
 MESSAGE_LOGS = 32  # slots' logs in one message; full ones must fit its header
 KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
-Clear = tuple[bytes, tuple[int, ...], int]  # selector, slots, version
+_NUMBERS_PER_SPAN = 4  # in `Replicate.kept_spans`
+
+
+class Clear(NamedTuple):
+    """A prefix delete: the removal of all the entries that a selector matches.
+
+    Attributes:
+        selector: Selects the keys to delete (see `operations.selectors`).
+        slots: Only the entries of these slots are deleted.
+        version: Entries with a higher version were written later, and are not deleted.
+    """
+
+    selector: bytes
+    slots: tuple[int, ...]
+    version: int
+
+
+# How a message without a prefix delete fills these fields on the wire.
+_NO_CLEAR = Clear(selector=b"", slots=(), version=0)
 
 
 class Op(NamedTuple):
@@ -96,22 +114,28 @@ def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
     """
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
     entries = list(zip(message.kept, expiries, strict=True))
-    end = 0
-    for at in range(0, len(message.kept_spans), 4):
-        slot, first, last, count = message.kept_spans[at : at + 4]
-        start, end = end, end + count
-        yield Keep(slot, range(first, last + 1), dict(entries[start:end]))
+
+    # The entries of all slots are in one flat list. Each span describes the next `count` entries.
+    start = 0
+    for offset in range(0, len(message.kept_spans), _NUMBERS_PER_SPAN):
+        span = message.kept_spans[offset : offset + _NUMBERS_PER_SPAN]
+        slot, first_hash, last_hash, count = span
+        expiry_by_version = dict(entries[start : start + count])
+        yield Keep(slot, range(first_hash, last_hash + 1), expiry_by_version)
+        start += count
 
 
 key_of = attrgetter("key")
 _value_of = attrgetter("value")
+_EMPTY_COLUMNS = ((),) * len(Op._fields)
 
 
 def cost_of(ops: Sequence[Op]) -> int:
     """Return the bytes that these changes count against the limits of messages and streams."""
-    return (
-        sum(map(len, map(key_of, ops))) + sum(map(len, map(_value_of, ops))) + OP_BYTES * len(ops)
-    )
+    # Hot path: `map` is quicker than a generator expression.
+    key_bytes = sum(map(len, map(key_of, ops)))
+    value_bytes = sum(map(len, map(_value_of, ops)))
+    return key_bytes + value_bytes + OP_BYTES * len(ops)
 
 
 @dataclass(slots=True, eq=False)
@@ -186,10 +210,11 @@ class Stream:
         self.is_unsettled = False
         self.own_lag = OwnLag()
         self.unconfirmed: deque[Message] = deque()
-        self.size = self.ops = 0
+        self.size = 0  # bytes in the unconfirmed messages
+        self.ops = 0  # changes in the unconfirmed messages
         self._phase = _SENDING
         self._query_at = 0.0  # when the next query is due, while QUERYING
-        self._query_s = QUERY_S  # how long the answer to that query may take
+        self._query_timeout_s = QUERY_S  # how long the answer to that query may take
         self.waiting_since = now  # of the oldest unconfirmed message
 
     @property
@@ -200,8 +225,8 @@ class Stream:
     def is_sending(self) -> bool:
         """Whether a message has been sent and is not confirmed yet.
 
-        One that is only queued does not count: the peer would be blamed for a write that has not
-        left this node yet.
+        A message that is only queued does not count, because the replica must not be blamed for a
+        write that has not left this node.
         """
         return bool(self.unconfirmed) and self.unconfirmed[0].sent_at > 0
 
@@ -211,6 +236,7 @@ class Stream:
         """Return the message to add changes to, opening one if the last is full or was flushed."""
         if not self.unconfirmed:
             self.waiting_since = now
+
         if self.open is None or self.open.is_closed:
             self.seq += 1
             self.open = Message(self.seq, self.position)
@@ -227,16 +253,18 @@ class Stream:
         self.ops += 1
 
     def put_all(self, ops: list[Op], now: float) -> None:
-        """Queue these changes, together if they fit in one message."""
+        """Queue several changes: in one step if they fit in the open message, else one by one."""
         message = self.message(now)
-        cost = cost_of(ops)
-        if message.size + cost > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
+        size_bytes = cost_of(ops)
+
+        if message.size + size_bytes > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
             for op in ops:
-                self.put(op, now)
+                self.put(op, now)  # This opens a new message whenever the current one is full.
             return
+
         message.ops += ops
-        message.size += cost
-        self.size += cost
+        message.size += size_bytes
+        self.size += size_bytes
         self.ops += len(ops)
 
     def put_clear(self, clear: Clear, now: float) -> None:
@@ -248,14 +276,14 @@ class Stream:
         self.copied_in = self.seq
 
     def put_backfilled(self, slots: tuple[int, ...], loss_number: int, now: float) -> None:
-        """Queue the statement that these slots are copied, after the changes queued so far."""
+        """Tell the replica, after the changes queued so far, that these slots are fully copied."""
         message = self.message(now)
         if not message.backfilled or loss_number < message.loss_number:
             message.loss_number = loss_number
         message.backfilled += slots
 
     def poll(self, now: float) -> None:
-        """Queue an empty message, which brings both ends up to date."""
+        """Queue an empty message, so that the owner and the replica exchange their status."""
         self.is_unsettled = False
         self.message(now)
 
@@ -274,21 +302,31 @@ class Stream:
             self.message(now).logs = tuple(logs[at : at + MESSAGE_LOGS])
         self.open = None
 
-    def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
-        """Remove and return the queued changes of slots that the replica no longer holds."""
-        all_gone: list[Op] = []
+    def forget(self, is_replicated: Callable[[int], bool]) -> list[Op]:
+        """Remove everything that is queued for slots that the replica no longer holds.
+
+        Args:
+            is_replicated: Tells whether the replica still holds a given slot for this node.
+
+        Returns:
+            The changes that were removed.
+        """
+        all_removed_ops: list[Op] = []
         for message in self.unconfirmed:
-            gone = [op for op in message.ops if not is_kept(op.slot)]
-            if gone:
-                message.ops = [op for op in message.ops if is_kept(op.slot)]
-                message.size -= cost_of(gone)
-                self.size -= cost_of(gone)
-                self.ops -= len(gone)
-                all_gone += gone
-            message.keeps = [keep for keep in message.keeps if is_kept(keep.slot)]
-            message.logs = tuple([log for log in message.logs if is_kept(log.slot)])
-            message.backfilled = tuple(filter(is_kept, message.backfilled))
-        return all_gone
+            removed_ops = [op for op in message.ops if not is_replicated(op.slot)]
+            if removed_ops:
+                removed_bytes = cost_of(removed_ops)
+                message.ops = [op for op in message.ops if is_replicated(op.slot)]
+                message.size -= removed_bytes
+                self.size -= removed_bytes
+                self.ops -= len(removed_ops)
+                all_removed_ops += removed_ops
+
+            message.keeps = [keep for keep in message.keeps if is_replicated(keep.slot)]
+            message.logs = tuple(log for log in message.logs if is_replicated(log.slot))
+            message.backfilled = tuple(slot for slot in message.backfilled if is_replicated(slot))
+
+        return all_removed_ops
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -300,30 +338,40 @@ class Stream:
         self.waiting_since = now
 
     def to_send(self) -> list[Message]:
-        """Close the open message, and return the messages to send now, as the window allows."""
+        """Close the open message, and return the messages to send now: at most WINDOW of them."""
         self.open = None
+
         if self._phase is _SENDING:
-            return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
+            return [message for message in islice(self.unconfirmed, WINDOW) if not message.sent_at]
+
         if self._phase is Phase.QUERYING:
-            return []
+            return []  # Wait until the replica has said which messages it has received.
+
+        # The replica has answered the query, so whatever is still unconfirmed was lost.
         self._phase = _SENDING
         return list(islice(self.unconfirmed, WINDOW))
 
     def due_query(self, now: float) -> Message | None:
-        """Return a message that asks the replica what it has received, or None if none is due.
+        """Return a query to send now, or None if it is not time for one.
 
-        One is due when confirmations are overdue, or after the replica has refused a message.
+        A query is an empty message that asks the replica what it has received. It is sent when
+        confirmations are overdue, or after the replica has refused a message.
         """
         if not self.unconfirmed or now < self._next_query_at():
             return None
+
         if self._phase is _SENDING:
-            self._query_after(0.0, now)
-        self._query_at = now + self._query_s
-        self._query_s = min(2 * self._query_s, MAX_QUERY_S)
-        # The query stands for the oldest message, so a replica that never answers becomes overdue.
+            self._schedule_query(delay_s=0.0, now=now)
+
+        # In case this query is not answered, schedule the next one with exponential backoff.
+        self._query_at = now + self._query_timeout_s
+        self._query_timeout_s = min(2 * self._query_timeout_s, MAX_QUERY_S)
+
+        # Count the oldest message as sent, so that a replica that never answers becomes overdue.
         if not self.is_sending:
             self.sent(self.unconfirmed[0], now)
-        return Message(QUERY_SEQ, self.position)
+
+        return Message(seq=QUERY_SEQ, position=self.position)
 
     def _next_query_at(self) -> float:
         """Return when to ask the replica how far it has applied the stream.
@@ -336,14 +384,16 @@ class Stream:
             return max(self.unconfirmed[0].sent_at, self.waiting_since) + QUERY_S
         return NEVER
 
-    def _query_after(self, pause_s: float, now: float) -> None:
+    def _schedule_query(self, delay_s: float, now: float) -> None:
+        """Stop sending changes, and ask the replica after ``delay_s`` what it has received."""
         self._phase = Phase.QUERYING
-        self._query_at = now + pause_s
-        self._query_s = QUERY_S
+        self._query_at = now + delay_s
+        self._query_timeout_s = QUERY_S
 
     def pack(
         self,
         message: Message,
+        *,
         node: str,
         incarnation: str,
         now: float,
@@ -353,45 +403,66 @@ class Stream:
         lag: LedgerLag | None,
         durable: int,
     ) -> tuple[Replicate, bytes]:
-        """Encode a message for the wire, as fields and body.
+        """Encode a message for the wire, and return its header fields and its body.
 
-        ``node`` and ``incarnation`` identify the sender; `ReplicationSender._send` explains the
-        last five arguments. If they leave changes unsettled, the stream remembers that.
+        Args:
+            message: The message to encode.
+            node: The id of this node, the owner.
+            incarnation: This node's incarnation.
+            now: Monotonic seconds.
+            sent_ms: The current time on the replica's clock, or 0 if that is unknown.
+            position: How many bytes this node has queued for slots with several replicas.
+            replicated: The position up to which all replicas have confirmed those bytes.
+            lag: The messages that this node has not yet committed to its disk, if any.
+            durable: The number of this node's last completed commit.
         """
         if lag or replicated < position:
+            # The replica keeps these changes until a later message says that they are safe.
             self.is_unsettled = True
-        prefix, cleared, version = message.clear or (b"", (), 0)
-        columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
-        kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
+
+        # On the wire, the changes are stored as one column for each field of `Op`.
+        columns = zip(*message.ops, strict=True) if message.ops else _EMPTY_COLUMNS
+        kinds, _slots, keys, versions, flags, expiries, values, idempotency_keys = columns
+
+        if idempotency_keys.count(NO_IDEMPOTENCY_KEY) == len(idempotency_keys):
+            packed_idempotency_keys = b""
+        else:
+            packed_idempotency_keys = b"".join(idempotency_keys)
+
+        selector, cleared_slots, cleared_version = message.clear or _NO_CLEAR
+        keeps = _encode_keeps(message.keeps, now) if message.keeps else _NO_KEEPS
+        kept_versions, kept_ttls, kept_spans = keeps
+
         fields = Replicate(
-            node,
-            incarnation,
-            self.to,
-            self.epoch,
-            message.seq,
-            bytes(kinds),
-            keys,
-            versions,
-            tuple(map(len, values)),
-            bytes(flags),
-            _ttls(expiries, now),
-            b""
-            if idempotency_keys.count(NO_IDEMPOTENCY_KEY) == len(idempotency_keys)
-            else b"".join(idempotency_keys),
-            sent_ms,
-            prefix,
-            cleared,
-            message.backfilled,
-            version,
-            message.loss_number,
-            position,
-            replicated,
-            *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
-            lag,
-            durable,
-            message.logs,
+            node=node,
+            incarnation=incarnation,
+            to=self.to,
+            epoch=self.epoch,
+            seq=message.seq,
+            kinds=bytes(kinds),
+            keys=keys,
+            versions=versions,
+            sizes=tuple(map(len, values)),
+            flags=bytes(flags),
+            ttls=_ttls_from_expiries(expiries, now),
+            idempotency_keys=packed_idempotency_keys,
+            sent_ms=sent_ms,
+            prefix=selector,
+            cleared=cleared_slots,
+            backfilled=message.backfilled,
+            cleared_version=cleared_version,
+            ticket=message.loss_number,
+            position=position,
+            replicated=replicated,
+            kept=kept_versions,
+            kept_ttls=kept_ttls,
+            kept_spans=kept_spans,
+            lag=lag,
+            durable=durable,
+            logs=message.logs,
         )
-        return fields, values[0] if len(values) == 1 else b"".join(values)
+        body = values[0] if len(values) == 1 else b"".join(values)
+        return fields, body
 
     def sent(self, message: Message, now: float) -> None:
         """Record that a message has left. The replica's time to confirm starts only now."""
@@ -404,7 +475,7 @@ class Stream:
 
         They are resent after the replica has been asked which messages it has received.
         """
-        self._query_after(REFUSED_PAUSE_S, now)
+        self._schedule_query(REFUSED_PAUSE_S, now)
         for message in self.unconfirmed:
             if message.seq >= seq:
                 message.sent_at = 0.0
@@ -412,27 +483,35 @@ class Stream:
     # --- confirmation ---------------------------------------------------------------------------
 
     def confirm(self, reply: Confirmed, now: float) -> list[Message]:
-        """Remove and return the messages that the peer has, according to its reply."""
-        popped = self._pop_up_to(reply.applied)
-        if reply.rest_ms:
-            self.rests_until = end_of_rest(reply.rest_ms, now)
-        if popped:
+        """Process a reply from the replica. Remove and return the messages that it confirms."""
+        confirmed_messages = self._pop_up_to(reply.applied)
+        if confirmed_messages:
             self.waiting_since = now
+        if reply.rest_ms:  # The replica asks for a pause in background copying.
+            self.rests_until = end_of_rest(reply.rest_ms, now)
+
+        refusal_reason = reply.why
         if not self.unconfirmed:
             self._phase = _SENDING
-        elif reply.why:
-            pause_s = min((now - self.waiting_since) * REFUSED_SHARE, QUERY_S)
-            self._query_after(max(pause_s, REFUSED_PAUSE_S), now)
+        elif refusal_reason:
+            # The longer the replica has been refusing, the longer we wait before asking again.
+            delay_s = min((now - self.waiting_since) * REFUSED_SHARE, QUERY_S)
+            self._schedule_query(max(delay_s, REFUSED_PAUSE_S), now)
         elif reply.is_of_query and self._phase is Phase.QUERYING:
+            # Messages arrive in order, so those that were sent before the query have been lost.
             self._phase = Phase.RESENDING
-        return popped
+
+        return confirmed_messages
 
     def abandon(self) -> list[Message]:
         """Remove and return all messages: nobody needs them any more."""
         return self._pop_up_to(self.seq)
 
     def _pop_up_to(self, seq: int) -> list[Message]:
-        """Remove and return the messages up to ``seq``, which may be any number from a peer."""
+        """Remove and return the unconfirmed messages whose sequence number is at most ``seq``.
+
+        ``seq`` may come from a peer, so it need not be the number of a queued message.
+        """
         popped: list[Message] = []
         while self.unconfirmed and self.unconfirmed[0].seq <= seq:
             message = self.unconfirmed.popleft()
@@ -441,29 +520,44 @@ class Stream:
             self.size -= message.size
             self.ops -= len(message.ops)
             popped.append(message)
+
         if popped and popped[-1].seq + len(self.unconfirmed) != self.seq:
             raise InvariantError("a stream's messages are numbered without gaps")
         if not self.unconfirmed and (self.size or self.ops):
             raise InvariantError("an empty stream counts no bytes and no changes")
+
         return popped
 
 
-def _kept(
-    keeps: Sequence[Keep], now: float
-) -> tuple[tuple[int, ...], tuple[float | None, ...], tuple[int, ...]]:
-    """Encode the lists of entries that a replica may keep, as versions, TTLs and hash ranges.
+class _EncodedKeeps(NamedTuple):
+    """The values of the fields ``kept``, ``kept_ttls`` and ``kept_spans`` of `Replicate`."""
 
-    `keeps_in` decodes them.
-    """
-    versions = tuple([version for keep in keeps for version in keep.expiries])
-    expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
-    spans = [
-        (slot, key_hashes[0], key_hashes[-1], len(entries)) for slot, key_hashes, entries in keeps
-    ]
-    return versions, _ttls(expiries, now), tuple(chain(*spans))
+    versions: tuple[int, ...]
+    ttls: tuple[float | None, ...]
+    spans: tuple[int, ...]
 
 
-def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
+_NO_KEEPS = _EncodedKeeps(versions=(), ttls=(), spans=())
+
+
+def _encode_keeps(keeps: Sequence[Keep], now: float) -> _EncodedKeeps:
+    """Flatten the lists of entries that a replica may keep. `keeps_in` decodes the result."""
+    versions: list[int] = []
+    expiries: list[float] = []
+    spans: list[int] = []
+    for keep in keeps:
+        versions.extend(keep.expiries.keys())
+        expiries.extend(keep.expiries.values())
+
+        first_hash = keep.key_hashes[0]
+        last_hash = keep.key_hashes[-1]
+        spans.extend((keep.slot, first_hash, last_hash, len(keep.expiries)))
+
+    ttls = _ttls_from_expiries(tuple(expiries), now)
+    return _EncodedKeeps(tuple(versions), ttls, tuple(spans))
+
+
+def _ttls_from_expiries(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
     """Turn expiry times into remaining seconds, because the replica has another clock."""
     if expiries.count(NEVER) == len(expiries):
         return (None,) * len(expiries)
@@ -485,7 +579,7 @@ class HeldAnswers:
     """Tracks keys with unreplicated changes, and the client responses that wait for replicas."""
 
     def __init__(self, outbox: Outbox) -> None:
-        self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
+        self._unconfirmed_counts: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
         self._held: dict[HeldAnswer, None] = {}  # in order
         self._outbox = outbox
         # The `ReplicationSender.watch`es, by id(). A key that changes is removed from each.
@@ -496,52 +590,60 @@ class HeldAnswers:
 
     @property
     def has_dirty(self) -> bool:
-        return bool(self._dirty)
+        return bool(self._unconfirmed_counts)
 
     def is_dirty(self, keys: Sequence[bytes]) -> bool:
         """Whether any of these keys has unconfirmed changes."""
-        return not self._dirty.keys().isdisjoint(keys) if self._dirty else False
+        return (
+            not self._unconfirmed_counts.keys().isdisjoint(keys)
+            if self._unconfirmed_counts
+            else False
+        )
 
     def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each key, so that answers about the key wait.
 
-        Also remove the key from all watches, because a replica's pending answer is now outdated.
+        If this node is currently reading the key from a replica, the result of that read will be
+        out of date. So the key is also removed from the reads in progress (``watches``).
         """
-        dirty = self._dirty
+        counts = self._unconfirmed_counts
         watches = self.watches
+
         for key in keys:
-            dirty[key] = dirty[key] + 1 if key in dirty else 1
+            counts[key] = counts[key] + 1 if key in counts else 1
             if watches:
-                for entries in watches.values():
-                    entries.pop(key, None)
+                for entries_being_read in watches.values():
+                    entries_being_read.pop(key, None)
 
     def confirmed(self, keys: Iterable[bytes]) -> None:
         """Count one unconfirmed change less for each key.
 
         At zero, new answers about the key no longer wait.
         """
-        dirty = self._dirty
+        counts = self._unconfirmed_counts
         for key in keys:
-            if left := dirty.pop(key, 1) - 1:
-                dirty[key] = left
+            remaining = counts.pop(key, 1) - 1
+            if remaining:
+                counts[key] = remaining
 
-    def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
-        """Delay an answer until replicas have confirmed every message that it depends on (I4).
+    def hold(self, origin: Origin, answer: Answer, wait_lists: list[list[HeldAnswer]]) -> None:
+        """Delay an answer until the replicas have confirmed every message that it depends on.
 
         Args:
             origin: The request that is answered.
             answer: Its answer.
-            waited: The `Message.held` list of each such message. If there are none, the answer is
-                released at once.
+            wait_lists: For each such message, the list of the answers that wait for it. If there
+                are no such messages, the answer is released at once.
         """
-        if not waited:
+        if not wait_lists:
             self._outbox.append(Release(origin, answer, is_good=True))
             return
-        held = HeldAnswer(origin, answer)
-        for others in waited:
-            others.append(held)
-            held.waits += 1
-        self._held[held] = None
+
+        held_answer = HeldAnswer(origin, answer)
+        for wait_list in wait_lists:
+            wait_list.append(held_answer)
+            held_answer.waits += 1
+        self._held[held_answer] = None
 
     def hold_also(self, concerns: Callable[[Origin], bool]) -> list[HeldAnswer]:
         """Make the delayed responses that ``concerns`` selects wait for one more confirmation.
@@ -554,15 +656,18 @@ class HeldAnswers:
         return answers
 
     def count_confirmation(self, answers: list[HeldAnswer]) -> None:
-        """Count a confirmation for each of these answers, and release those that need no more."""
-        for held in answers:
-            held.waits -= 1
-            if held.waits < 0:
+        """Count one confirmation for each answer, and release the answers that need no more."""
+        for held_answer in answers:
+            held_answer.waits -= 1
+            if held_answer.waits < 0:
                 raise InvariantError("each message counts once for an answer that waits for it")
-            if not held.waits and held in self._held:
-                del self._held[held]
-                # True is `is_good`. A keyword would slow down every replicated write.
-                self._outbox.append(Release(held.origin, held.answer, True))  # noqa: FBT003
+
+            # An answer that is missing from `_held` has already been failed by `give_up`.
+            if not held_answer.waits and held_answer in self._held:
+                del self._held[held_answer]
+                # Hot path: True is `is_good`. A keyword would slow down every replicated write.
+                release = Release(held_answer.origin, held_answer.answer, True)  # noqa: FBT003
+                self._outbox.append(release)
 
     def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
         """Stop holding the answers that match ``is_lost``, since no valid confirmation can come.
@@ -577,4 +682,4 @@ class HeldAnswers:
     def fail_all(self) -> None:
         """Fail all delayed responses with an unknown outcome, and forget unconfirmed changes."""
         self.give_up(lambda held: True)
-        self._dirty.clear()
+        self._unconfirmed_counts.clear()

@@ -1,7 +1,7 @@
-"""The uncommitted suffix: changes that this node has, and another holder of their slot may lack.
+"""Keeps recent changes that some replica may be missing, to send them again if their owner dies.
 
-An owner sends to each replica separately. When it dies, two replicas may differ by its last
-changes:
+These changes are the *uncommitted suffix*. An owner sends to each replica separately, so when it
+dies, two replicas may differ by its last changes:
 
     1. A sends the write w to B and C. It reaches only B, and A dies.
     2. B owns the key now, and answers a read, or the retry of the write, with w.
@@ -25,6 +25,7 @@ from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
     OP_COPY,
@@ -58,7 +59,18 @@ class _Changeset:
     due: int = 0
 
 
-Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is divergent
+class Change(NamedTuple):
+    """Remembered changes, in the form in which they are saved when the node stops.
+
+    Attributes:
+        source: The incarnation of the owner that made the changes, or "" if they are divergent.
+        ops: The changes of single keys.
+        clear: A prefix delete, if any.
+    """
+
+    source: str
+    ops: tuple[Op, ...]
+    clear: Clear | None
 
 
 class UncommittedSuffix:
@@ -69,12 +81,13 @@ class UncommittedSuffix:
     """
 
     def __init__(self) -> None:
-        # A change without a changeset is divergent.
-        self._ops: dict[bytes, tuple[Op, _Changeset | None]] = {}
+        # By key: its last change, and the changeset that brought it (None if it is divergent).
+        # Hot path: the pairs are plain tuples, because one is made for each replicated write.
+        self._last_changes: dict[bytes, tuple[Op, _Changeset | None]] = {}
         self._changesets = defaultdict[str, deque[_Changeset]](deque)  # by source, oldest first
 
     def __bool__(self) -> bool:
-        return bool(self._ops or self._changesets)
+        return bool(self._last_changes or self._changesets)
 
     def add(
         self, source: str, position: int, ops: Iterable[Op], clear: Clear | None, due: int = 0
@@ -84,79 +97,100 @@ class UncommittedSuffix:
         Args:
             source: The incarnation (membership id) of the owner that sent the message.
             position: All replicas have the changes once `mark_replicated` gets this position.
-            ops: The changes of single keys. A copy is none, but it replaces a remembered one.
-            clear: A prefix delete, if any. It turns the remembered changes that it covers into
-                deletes.
+            ops: The changes of single keys.
+            clear: A prefix delete, if any.
             due: The number of the owner's disk commit that must also complete first; 0 for none.
         """
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
-        for op in ops:
-            if op.kind != OP_COPY or op.key in self._ops:
-                self._ops[op.key] = self._after(op), changeset
-                changeset.keys.append(op.key)
-        if clear:
-            selector = clear[0]
-            slots = set(clear[1])
-            version = clear[2]
-            for key, (op, op_changeset) in self._ops.items():
-                if selects(selector, op.key) and op.slot in slots and op.version <= version:
-                    self._ops[key] = op._replace(kind=OP_DROP, flags=0, value=b""), op_changeset
 
-    def _after(self, op: Op) -> Op:
+        for op in ops:
+            # A backfill's copy changes nothing, so it only matters if it replaces a known change.
+            if op.kind != OP_COPY or op.key in self._last_changes:
+                self._last_changes[op.key] = self._merge_with_remembered(op), changeset
+                changeset.keys.append(op.key)
+
+        if clear:
+            self._apply_clear(clear)
+
+    def _apply_clear(self, clear: Clear) -> None:
+        """Turn the remembered changes that a prefix delete covers into deletes."""
+        cleared_slots = set(clear.slots)
+        for key, (op, changeset) in self._last_changes.items():
+            is_selected = selects(clear.selector, op.key) and op.slot in cleared_slots
+            if is_selected and op.version <= clear.version:
+                delete = op._replace(kind=OP_DROP, flags=0, value=b"")
+                self._last_changes[key] = delete, changeset
+
+    def _merge_with_remembered(self, op: Op) -> Op:
         """Return the change to remember for a key, given its remembered change and a new one.
 
         A change of expiry (a touch) is merged into the remembered value instead of replacing it.
         Copied and resent values become plain puts.
         """
-        if op.kind == OP_TOUCH and op.key in self._ops:
-            return self._ops[op.key][0]._replace(expires=op.expires)
+        if op.kind == OP_TOUCH and op.key in self._last_changes:
+            remembered_op, _ = self._last_changes[op.key]
+            return remembered_op._replace(expires=op.expires)
+
         if op.kind in (OP_COPY, OP_RESENT):
             return op._replace(kind=OP_PUT)
+
         return op
 
     def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:
-        """Forget the changes that an owner sent up to ``position``, since all replicas have them.
+        """Forget the changes that are on all replicas, and also on the owner's disk.
 
-        Keep those that the owner has not yet committed to its disk. ``durable`` is the number of
-        its last commit.
+        Args:
+            source: The incarnation of the owner that sent the changes.
+            position: All replicas have the changes that the owner sent up to this position.
+            durable: The number of the owner's last completed disk commit.
         """
-        lagging = []
         changesets = self._changesets[source]
+        awaiting_commit = []
+
         while changesets and changesets[0].position <= position:
             changeset = changesets.popleft()
             if changeset.due > durable:
-                lagging.append(changeset)
+                awaiting_commit.append(changeset)
                 continue
+
             for key in changeset.keys:
-                if key in self._ops and self._ops[key][1] is changeset:
-                    del self._ops[key]
-        changesets.extendleft(reversed(lagging))
+                if key in self._last_changes:
+                    _, latest_changeset = self._last_changes[key]
+                    if latest_changeset is changeset:  # Otherwise the key has changed again.
+                        del self._last_changes[key]
+
+        changesets.extendleft(reversed(awaiting_commit))
         if not changesets:
             del self._changesets[source]
 
     def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
-        """Remove and return the prefix deletes and the changes in these slots.
+        """Remove and return the prefix deletes and the changes of single keys in these slots.
 
-        A new owner resends them, the prefix deletes first. A node that has missed writes discards
-        them.
+        A new owner resends the result, the prefix deletes first. A node that has missed writes
+        discards it.
         """
-        clears: list[Clear] = []
+        popped_clears: list[Clear] = []
         for changeset in chain.from_iterable(self._changesets.values()):
-            if changeset.clear:
-                selector, cleared, version = changeset.clear
-                changeset.clear = (
-                    selector,
-                    tuple(slot for slot in cleared if slot not in slots),
-                    version,
-                )
-                if taken := tuple(slot for slot in cleared if slot in slots):
-                    clears.append((selector, taken, version))
-        keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
-        return clears, [self._ops.pop(key)[0] for key in keys]
+            clear = changeset.clear
+            if clear is None:
+                continue
+
+            # A prefix delete can cover other slots too, and is still remembered for those.
+            popped_slots = tuple(slot for slot in clear.slots if slot in slots)
+            other_slots = tuple(slot for slot in clear.slots if slot not in slots)
+            changeset.clear = clear._replace(slots=other_slots)
+            if popped_slots:
+                popped_clears.append(clear._replace(slots=popped_slots))
+
+        popped_ops = [op for op, _ in self._last_changes.values() if op.slot in slots]
+        for op in popped_ops:
+            del self._last_changes[op.key]
+
+        return popped_clears, popped_ops
 
     def mark_divergent(self, source_of: Callable[[int], str]) -> set[int]:
-        """Mark the changes from previous owners as divergent: the new owners may lack them.
+        """Mark the changes from previous owners as divergent: the new owners may not have them.
 
         Args:
             source_of: Returns the incarnation of a slot's current owner.
@@ -164,50 +198,85 @@ class UncommittedSuffix:
         Returns:
             The slots of those changes, which need a backfill to match their new owners.
         """
-        doubtful: set[int] = set()
-        for key, (op, changeset) in self._ops.items():
+        divergent_slots: set[int] = set()
+        for key, (op, changeset) in self._last_changes.items():
             if changeset and changeset.source != source_of(op.slot):
-                self._ops[key] = op, None
-                doubtful.add(op.slot)
-        for source, changesets in list(self._changesets.items()):
-            for changeset in changesets:
-                if changeset.clear:
-                    selector, cleared, version = changeset.clear
-                    moved = {slot for slot in cleared if source_of(slot) != source}
-                    kept = tuple(slot for slot in cleared if slot not in moved)
-                    changeset.clear = selector, kept, version
-                    doubtful |= moved
-            self._changesets[source] = deque(filter(self._has_any, changesets))
-            if not self._changesets[source]:
-                del self._changesets[source]
-        return doubtful
+                self._last_changes[key] = op, None  # No changeset means divergent.
+                divergent_slots.add(op.slot)
 
-    def _has_any(self, changeset: _Changeset) -> bool:
+        divergent_slots |= self._remove_moved_slots_from_clears(source_of)
+        self._drop_empty_changesets()
+        return divergent_slots
+
+    def _remove_moved_slots_from_clears(self, source_of: Callable[[int], str]) -> set[int]:
+        """Limit each prefix delete to the slots that its sender still owns.
+
+        Return the slots that were removed, which now have another owner.
+        """
+        all_moved_slots: set[int] = set()
+        for changeset in chain.from_iterable(self._changesets.values()):
+            clear = changeset.clear
+            if clear is None:
+                continue
+
+            moved_slots = {slot for slot in clear.slots if source_of(slot) != changeset.source}
+            remaining_slots = tuple(slot for slot in clear.slots if slot not in moved_slots)
+            changeset.clear = clear._replace(slots=remaining_slots)
+            all_moved_slots |= moved_slots
+
+        return all_moved_slots
+
+    def _drop_empty_changesets(self) -> None:
+        """Forget the changesets that no longer have anything to resend."""
+        for source, changesets in list(self._changesets.items()):
+            needed = [changeset for changeset in changesets if self._is_still_needed(changeset)]
+            if needed:
+                self._changesets[source] = deque(needed)
+            else:
+                del self._changesets[source]
+
+    def _is_still_needed(self, changeset: _Changeset) -> bool:
         """Whether the changeset still has a prefix delete, or the last change of any key."""
-        if changeset.clear and changeset.clear[1]:
+        if changeset.clear and changeset.clear.slots:
             return True
-        return any(key in self._ops and self._ops[key][1] is changeset for key in changeset.keys)
+
+        for key in changeset.keys:
+            if key in self._last_changes:
+                _, latest_changeset = self._last_changes[key]
+                if latest_changeset is changeset:
+                    return True
+        return False
 
     def changes(self) -> list[Change]:
         """Return all remembered changes, in a form that `add` can load after a restart."""
-        changesets = chain.from_iterable(self._changesets.values())
-        clears: list[Change] = [
-            (changeset.source, (), changeset.clear) for changeset in changesets if changeset.clear
-        ]
-        return clears + [
-            (origin.source if origin else "", (op,), None) for op, origin in self._ops.values()
-        ]
+        changes: list[Change] = []
+        for changeset in chain.from_iterable(self._changesets.values()):
+            if changeset.clear:
+                changes.append(Change(changeset.source, ops=(), clear=changeset.clear))
+
+        for op, origin in self._last_changes.values():
+            source = origin.source if origin else ""  # On disk, "" marks a divergent write.
+            changes.append(Change(source, ops=(op,), clear=None))
+
+        return changes
 
     def is_divergent(self, key: bytes) -> bool:
         """Whether a key's last change is a previous owner's, which the new owner may lack."""
-        return key in self._ops and self._ops[key][1] is None
+        if key not in self._last_changes:
+            return False
+        _, changeset = self._last_changes[key]
+        return changeset is None
 
     def slots_of_divergent_writes(self) -> set[int]:
-        return {op.slot for op, changeset in self._ops.values() if not changeset}
+        return {op.slot for op, changeset in self._last_changes.values() if not changeset}
 
     def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
         """Remove and return the divergent writes in these slots."""
-        keys = [
-            key for key, (op, changeset) in self._ops.items() if not changeset and op.slot in slots
+        divergent_ops = [
+            op
+            for op, changeset in self._last_changes.values()
+            if changeset is None and op.slot in slots
         ]
-        return [op for op, _ in map(self._ops.pop, keys)]
+        for op in divergent_ops:
+            del self._last_changes[op.key]
+        return divergent_ops
