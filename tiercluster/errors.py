@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from pickle import PicklingError
+from typing import TypeVar
 
 __all__ = [
     "AccessDenied",
@@ -153,3 +155,31 @@ NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered, AccessDenied)
 def public_name(error: TierclusterError) -> str:
     """Return the name of an error's nearest public class; subclasses elsewhere are internal."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
+
+
+# --- Internal: how tiercluster's own code tells errors of one class apart -------------------------
+
+_Error = TypeVar("_Error", bound=Exception)
+
+
+class ErrorCause(Enum):
+    """What exactly went wrong, so that no code has to look at the wording of a message."""
+
+    NO_ROOM = auto()  # No tier could store a value.
+    CREDENTIALS_REQUIRED = auto()
+    CREDENTIALS_REJECTED = auto()
+    NO_MEMBER_REACHABLE = auto()
+    NO_RESPONSE = auto()
+    VOTERS_UNREACHABLE = auto()  # A node cannot reach a majority of the Raft voters.
+    FAULTS_NOT_ALLOWED = auto()
+
+
+def with_cause(error: _Error, cause: ErrorCause) -> _Error:
+    """Attach a cause to the error, and return the error."""
+    vars(error)["_cause"] = cause
+    return error
+
+
+def cause_of(error: Exception) -> ErrorCause | None:
+    """Return the cause that `with_cause` has attached to the error, if any."""
+    return vars(error).get("_cause")

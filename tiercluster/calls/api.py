@@ -23,11 +23,13 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import Duration
 from tiercluster.errors import (
     NEVER_A_MISS,
+    ErrorCause,
     ProtocolError,
     SerializationError,
     TierclusterError,
     Unavailable,
     public_name,
+    with_cause,
 )
 from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import (
@@ -958,7 +960,7 @@ class Api:
         data, flags = self.values.encode(value, encoded_key)
         metadata = yield from self.add_tag_tokens(tags, Metadata(persist=persist))
         if metadata is None:
-            raise Unavailable(NO_ROOM)
+            raise no_room_error()
         return (yield from self.prepare_entry(data, flags, metadata))
 
     def add_entry(
@@ -1424,7 +1426,7 @@ def _store_entry_if(
 
     version = write.versions[0]
     if version == UNSTORED:
-        raise Unavailable(NO_ROOM)
+        raise no_room_error()
     return version
 
 
@@ -1573,7 +1575,7 @@ class Tags:
         yield write
 
         if UNSTORED in write.versions:
-            raise Unavailable(NO_ROOM)
+            raise no_room_error()
 
     def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + tag for tag in ids)
@@ -1742,3 +1744,8 @@ def _log_swallowed_error(error: TierclusterError, consequence: str, subject: str
     single_line = " ".join(str(error).split())
     message = abridged(single_line, MAX_WARNING_CHARS - len(prefix) - len(suffix))
     _log.warning("%s%s%s", prefix, message, suffix)
+
+
+def no_room_error() -> Unavailable:
+    """Build the error for a value that no tier could store."""
+    return with_cause(Unavailable(NO_ROOM), ErrorCause.NO_ROOM)

@@ -31,7 +31,7 @@ from tiercluster.values.serialization import (
     Metadata,
 )
 
-from .api import NO_ROOM, Api
+from .api import Api, no_room_error
 
 BUFFERED_PIECES = 16
 EARLIER_WRITE_FAILED = "an earlier write to this file failed: open it again"
@@ -76,7 +76,7 @@ def open_file(
 
     metadata = yield from api.add_tag_tokens(tags or (), Metadata(persist=persist))
     if metadata is None:
-        raise Unavailable(NO_ROOM)
+        raise no_room_error()
 
     upload = api.store.upload(encoded_key, metadata)
     if expected_bytes > MAX_VALUE_BYTES:
@@ -270,7 +270,7 @@ class Writing:
             version = yield from self._finish_upload(upload, unsent)
 
         if version == 0:  # The store had no room for the value.
-            raise Unavailable(NO_ROOM)
+            raise no_room_error()
 
     def _finish_upload(self, upload: Upload, unsent: bytearray) -> Procedure[int]:
         """Upload the rest of a large value, and point the key to its files.

@@ -10,6 +10,7 @@ from typing import TextIO
 import click
 
 from tiercluster import errors
+from tiercluster.errors import ErrorCause, cause_of
 from tiercluster.memoize.catalog.reports import escape_unprintable
 
 from .addresses import DEFAULT_CLUSTER
@@ -67,33 +68,33 @@ def advice_on(error: Exception) -> str:
     Returns:
         Text that starts with "; ", or an empty string if there is no advice.
     """
-    message = str(error)
-    match error:
-        case errors.Unavailable() if "requires credentials" in message:
+    if isinstance(error, errors.Unauthorized):
+        return "; pass the operator's credentials with --credentials DIR"
+
+    match cause_of(error):
+        case ErrorCause.CREDENTIALS_REQUIRED:
             return (
                 "; pass the cluster's credentials with --credentials DIR, or, if it uses none, "
                 "check whether the node is too busy to accept connections"
             )
-        case errors.Unavailable() if "rejects these credentials" in message:
+        case ErrorCause.CREDENTIALS_REJECTED:
             return (
                 "; they were revoked or rotated, they belong to another cluster, or this cluster "
                 "uses none and you should omit --credentials"
             )
-        case errors.Unavailable() if "no member reachable" in message:
+        case ErrorCause.NO_MEMBER_REACHABLE:
             # A user who named no cluster may have meant the local cache.
-            local_hint = _OR_LOCAL if DEFAULT_CLUSTER in message else ""
+            local_hint = _OR_LOCAL if DEFAULT_CLUSTER in str(error) else ""
             return f"; {START_OR_NAME}{local_hint}"
-        case errors.NoQuorum() if "a majority of the voters" in message:
+        case ErrorCause.VOTERS_UNREACHABLE:
             return (
                 "; if they will not come back, run `tiercluster voter recover NODE` for one that "
                 "runs"
             )
-        case errors.DeadlineExceeded() if "no response in time" in message:
+        case ErrorCause.NO_RESPONSE:
             return "; check the address, and that the machine is up"
-        case errors.Refused() if "without --allow-faults" in message:
+        case ErrorCause.FAULTS_NOT_ALLOWED:
             return "; to try it, run `tiercluster dev --allow-faults`"
-        case errors.Unauthorized():
-            return "; pass the operator's credentials with --credentials DIR"
         case _:
             return ""
 

@@ -121,9 +121,11 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
+        """Import the commands and the state machine when one of their names is first used."""
         if name in __all__:
-            for home in (".commands", ".command_encoding", ".machine"):
-                if hasattr(module := import_module(home, __name__), name):
+            for module_name in (".commands", ".command_encoding", ".machine"):
+                module = import_module(module_name, __name__)
+                if hasattr(module, name):
                     return getattr(module, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -11,7 +11,7 @@ import pytest
 from tiercluster.cli.exit_codes import advice_on
 from tiercluster.cli.local_flag import with_local_last
 from tiercluster.cli.main import cli
-from tiercluster.errors import Unavailable
+from tiercluster.errors import ErrorCause, Unavailable, with_cause
 
 
 @pytest.mark.parametrize(
@@ -55,5 +55,7 @@ def test_the_flag_swallows_no_command_and_no_argument(
 
 
 def test_only_an_error_about_the_default_address_suggests_it() -> None:
-    assert "--local" in advice_on(Unavailable("no member reachable at 127.0.0.1:7701"))
-    assert "--local" not in advice_on(Unavailable("no member reachable at cache1:7701"))
+    default = with_cause(Unavailable("nobody at 127.0.0.1:7701"), ErrorCause.NO_MEMBER_REACHABLE)
+    named = with_cause(Unavailable("nobody at cache1:7701"), ErrorCause.NO_MEMBER_REACHABLE)
+    assert "--local" in advice_on(default)
+    assert "--local" not in advice_on(named)

@@ -9,6 +9,7 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Number, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.admin import Admin
+from tiercluster.errors import ErrorCause, Refused, with_cause
 
 from . import proposals
 from .proposals import Target, parse_target
@@ -110,4 +111,8 @@ def _set_fault(
     """Inject a fault into each of the target's tiers. An empty ``kind`` clears their faults."""
     proposals.find_target(admin.hello(), target)
     for ref in target.refs:
-        admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)
+        try:
+            admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)
+        except Refused as error:  # A node refuses a fault for no other reason.
+            with_cause(error, ErrorCause.FAULTS_NOT_ALLOWED)
+            raise

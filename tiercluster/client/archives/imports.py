@@ -29,7 +29,14 @@ from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.credentials import credentials_in, hmac_key_in
-from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.errors import (
+    AccessDenied,
+    ErrorCause,
+    SerializationError,
+    Unavailable,
+    ValueTooLarge,
+    cause_of,
+)
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.memoize.catalog import catalog, entry_keys
@@ -732,7 +739,7 @@ def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedur
 
 def _is_lack_of_room(error: Exception) -> bool:
     """Return whether a write has failed because the cache is too small, rather than unreachable."""
-    return isinstance(error, NotKept | ValueTooLarge) or str(error) == NO_ROOM
+    return isinstance(error, NotKept | ValueTooLarge) or cause_of(error) is ErrorCause.NO_ROOM
 
 
 def _group_into_writes(values: Sequence[_SmallValue]) -> list[_BulkWrite]:

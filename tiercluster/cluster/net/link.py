@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Kind, Reply
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
-from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
+from tiercluster.errors import ErrorCause, TierclusterError, Unauthorized, Unavailable
 from tiercluster.operations.operations import NEAR, Path
 from tiercluster.platforms.polling import wait_for_descriptors
 from tiercluster.platforms.sockets import ZMQ_CONNECTION_RESET
@@ -240,6 +240,13 @@ class Link:
                 "Python, only from_env reads TIERCLUSTER_CREDENTIALS)"
             )
         return "rejects these credentials"
+
+    @property
+    def objection_cause(self) -> ErrorCause:
+        """The cause that goes with `objection`, if there is one."""
+        if self._keys is None:
+            return ErrorCause.CREDENTIALS_REQUIRED
+        return ErrorCause.CREDENTIALS_REJECTED
 
     # --- keys -----------------------------------------------------------------------------------
 

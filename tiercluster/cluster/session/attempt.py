@@ -40,6 +40,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
     AccessDenied,
     DeadlineExceeded,
+    ErrorCause,
     NoQuorum,
     ProtocolError,
     Refused,
@@ -47,6 +48,7 @@ from tiercluster.errors import (
     Unauthorized,
     Unavailable,
     UnknownRef,
+    with_cause,
 )
 from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import Operation, Patience
@@ -673,8 +675,10 @@ class Attempt:
         if silent_nodes:
             no_response = f"no response in time from {', '.join(sorted(silent_nodes))}"
             if refusal:  # The last request may have been sent only just now, after many refusals.
-                return DeadlineExceeded(f"{refusal}; then {no_response}")
-            return DeadlineExceeded(f"{no_response} ({waited})")
+                text = f"{refusal}; then {no_response}"
+            else:
+                text = f"{no_response} ({waited})"
+            return with_cause(DeadlineExceeded(text), ErrorCause.NO_RESPONSE)
         if refusal:
             return Unavailable(refusal)
 
@@ -700,10 +704,11 @@ def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
     needed = (
         "etcd, or a majority of the nodes" if tier_map.is_on_etcd else "a majority of the voters"
     )
-    return NoQuorum(
+    error = NoQuorum(
         f"quorum is lost: {node} cannot reach {needed}. A node may be down or cut off, or its "
         "disk may be stuck; run `tiercluster doctor` to find out"
     )
+    return error if tier_map.is_on_etcd else with_cause(error, ErrorCause.VOTERS_UNREACHABLE)
 
 
 class Pace(NamedTuple):

@@ -39,7 +39,14 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.seeds import proxy_of
 from tiercluster.common.addresses import is_loopback
-from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.errors import (
+    DeadlineExceeded,
+    ErrorCause,
+    ProtocolError,
+    TierclusterError,
+    Unavailable,
+    with_cause,
+)
 from tiercluster.operations.operations import Patience
 from tiercluster.tiermap import (
     Member,
@@ -919,10 +926,11 @@ class Members:
                 text = f"the node at {link.address} responds, but {link.objection}"
                 if self._is_all_loopback():
                     text += ". If that is a tunnel, nothing may be listening at its far end"
-                return Unavailable(text)
+                return with_cause(Unavailable(text), link.objection_cause)
 
         addresses = ", ".join(self.links)
-        return Unavailable(f"no member reachable at {addresses}{self._advice_for_no_answer()}")
+        text = f"no member reachable at {addresses}{self._advice_for_no_answer()}"
+        return with_cause(Unavailable(text), ErrorCause.NO_MEMBER_REACHABLE)
 
     def _advice_for_no_answer(self) -> str:
         """Return advice to append to the error message when no address answers."""
@@ -961,7 +969,7 @@ class Members:
         )
         if not self._is_all_loopback():
             text += f". If it is in another network, {REMEDIES}"
-        return DeadlineExceeded(text)
+        return with_cause(DeadlineExceeded(text), ErrorCause.NO_RESPONSE)
 
 
 def _ignore(link: Link) -> None:

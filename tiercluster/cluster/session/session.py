@@ -53,10 +53,12 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand, fork_lock, process
 from tiercluster.errors import (
     DeadlineExceeded,
+    ErrorCause,
     NoQuorum,
     ProtocolError,
     TierclusterError,
     Unavailable,
+    with_cause,
 )
 from tiercluster.operations.interface import ClientClosed, Counts
 from tiercluster.operations.operations import GetOp, Operation, Patience
@@ -1320,9 +1322,8 @@ class SharedSession:
             # Wait in a loop, because the background thread may extend the deadline.
             while not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
                 if monotonic() >= operation.until:
-                    raise DeadlineExceeded(
-                        "no response in time: the client's background thread did not run"
-                    )
+                    text = "no response in time: the client's background thread did not run"
+                    raise with_cause(DeadlineExceeded(text), ErrorCause.NO_RESPONSE)
         except BaseException:
             self.withdraw(call)
             raise

@@ -31,10 +31,10 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeVar
 
-from tiercluster.calls.api import NO_ROOM, Api
+from tiercluster.calls.api import Api, no_room_error
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import TierclusterError, Unavailable
+from tiercluster.errors import TierclusterError
 from tiercluster.operations.operations import (
     UNSTORED,
     Attachment,
@@ -480,7 +480,7 @@ def _store_small(entries: Sequence[Entry], ttl_s: float | None, cost_s: float) -
         _record_store_outcomes(claims, write.versions, is_final=have_all_nodes_answered)
 
     if UNSTORED in write.versions:
-        raise Unavailable(NO_ROOM)
+        raise no_room_error()
 
 
 def _record_store_outcomes(
