@@ -1041,7 +1041,10 @@ class Startup(Job):
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own.
-        renamed = [(names.get(source, source), ops, clear) for source, ops, clear in unreplicated]
+        renamed = [
+            change._replace(source=names.get(change.source, change.source))
+            for change in unreplicated
+        ]
         self.sender.inherit(state.incarnation, renamed)
         # But not in a slot whose owner may have gone on without us: it would undo later writes.
         self.sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())

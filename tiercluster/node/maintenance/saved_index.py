@@ -22,7 +22,7 @@ import cbor2
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.wall_clock import Stamp, WallClock
-from tiercluster.node.peers.replication.stream import Op
+from tiercluster.node.peers.replication.stream import Clear, Op
 from tiercluster.node.peers.replication.uncommitted_suffix import Change
 from tiercluster.node.store.entries.clears import Tombstone
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -292,10 +292,10 @@ def unreplicated_in(index: bytes, wall: WallClock, now: float) -> Unreplicated:
     if not reader.rest:
         return []
     return [
-        (
+        Change(
             source,
             tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
-            (clear[0], tuple(clear[1]), clear[2]) if clear else None,
+            Clear(clear[0], tuple(clear[1]), clear[2]) if clear else None,
         )
         for source, ops, clear in cbor2.loads(reader.section())
     ]
