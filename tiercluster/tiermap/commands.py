@@ -546,8 +546,8 @@ class UseLedgers(CommandHeader):
 class VoidLedger(CommandHeader):
     """Marks a node's ledger (its on-disk table of persistent entries) as out of date.
 
-    The node is about to acknowledge changes that the ledger lacks. A ledger whose header names map
-    version ``known``, or an earlier one, must no longer be trusted.
+    The node is about to acknowledge changes that are missing from the ledger. A ledger whose header
+    names map version ``known``, or an earlier one, must no longer be trusted.
     """
 
     node: NodeId

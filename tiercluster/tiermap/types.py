@@ -423,7 +423,7 @@ class Member:
     out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
     out_of_sync_version: Count = 0  # the last version that added an owner to ``out_of_sync``
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
-    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and still lacks
+    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and must copy
     host: DomainName = ""  # its machine; if empty, the member shares no machine
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
     stopping: bool = False  # it is UP, and was asked to stop
@@ -432,7 +432,7 @@ class Member:
     emptied_in: Count = 0  # the last version in which its earlier entries became invalid
     has_crashed: bool = False  # it did not stop cleanly, so only its persistent entries are valid
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
-    unplaced_in: Count = 0  # the version since which its disk is no replica; 0 if it is one
+    unplaced_in: Count = 0  # the version since which its disk is not a replica, or 0
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
     visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)

@@ -1,6 +1,4 @@
-"""Handles the tier map commands for nodes that join, stop, are removed, or are readmitted.
-
-Each join of a node has a unique id, called its incarnation.
+"""Handles the commands for nodes that join (each time as a new "incarnation"), stop or leave.
 
 `MemberState` describes each state. The usual path runs along the top:
 

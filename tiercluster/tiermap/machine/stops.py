@@ -1,7 +1,6 @@
-"""Handles the tier map commands that stop the whole cluster, and resume it from the saved disks.
+"""Stops the whole cluster, and resumes it from the disks that are still valid (`Member.disk_of`).
 
-`Member.disk_of` is set for each member whose saved disk is still valid. See
-docs/design/persistence.md#cluster-stops.
+See docs/design/persistence.md#cluster-stops.
 
     running --StopCluster, all UP members are stopping, or AwaitDisks--> stopped
        ^--------------------------ResumeCluster----------------------------+

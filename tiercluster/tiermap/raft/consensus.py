@@ -1,4 +1,4 @@
-"""One member's Raft algorithm: the library pysyncobj 0.3.17, with its known bugs worked around.
+"""One member's Raft algorithm: the library pysyncobj, with fixes for its bugs (named H1 to H18).
 
 The library keeps the terms, counts the votes, sends the log and advances a leader's commit index.
 `HardenedSyncObj` overrides the private methods around that core, and handles every message first:
@@ -110,21 +110,25 @@ class Application(Generic[S]):
     def until_succeeded(self, since: int) -> Application[S]:
         """Return a state machine that ignores all commands after the next change of voters.
 
-        The next log then starts from exactly the state of that change.
+        Each set of voters has its own log. The next log must start from exactly the state in which
+        the voters were changed.
 
         Args:
             since: The version that set the voters of this log.
         """
 
-        def apply(state: S, frame: bytes) -> S:
+        def apply_until_voters_change(state: S, frame: bytes) -> S:
             # The old voters may commit more entries before they learn that their log has ended:
             #   1. They commit a change of the voters, and then another command.
             #   2. A has applied only the change, and begins the next log with that state.
-            #   3. B has applied the command too, and its proposer takes it for done.
-            #   4. The next log lacks the command, and gives its version to another one.
-            return self.apply(state, frame) if self.voters_since(state) == since else state
+            #   3. B has applied the command too, and its proposer considers it done.
+            #   4. The next log is missing the command, and gives its version to another one.
+            have_voters_changed = self.voters_since(state) != since
+            if have_voters_changed:
+                return state
+            return self.apply(state, frame)
 
-        return replace(self, apply=apply)
+        return replace(self, apply=apply_until_voters_change)
 
 
 class Poller(Protocol):
@@ -311,18 +315,19 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- ticks, messages and links ----------------------------------------------------------------
 
     def doTick(self, timeToWait: float = 0.0) -> None:
-        """Run one round of pysyncobj's event loop.
+        """Run one round of pysyncobj's event loop, after syncing our log to disk.
 
         Raises:
             JournalError: This member's log can no longer be trusted.
         """
         self._advance_admission()
+
         # H10. A leader sends an entry before its own sync, so that two disks work at the same time.
         # But the library counts the leader's copy from the moment it is appended:
         #   1. A, the leader of three, appends an entry and sends it to B, which acknowledges it.
         #   2. A counts two copies, and commits the entry.
-        #   3. A loses power, and its copy with it. A and C elect a leader that lacks the entry.
-        # The library counts only inside a tick, before it appends, so we sync before each.
+        #   3. A loses power, and its copy with it. A and C elect a leader without the entry.
+        # In a tick, the library counts copies before it appends. So we sync before each tick.
         self._journal.sync()
         super().doTick(timeToWait)
 
@@ -920,6 +925,7 @@ class PreVote:
         """
         if now - self._asked_at < self.retry_s:
             return False
+
         self.round += 1
         self._asked_at = now
         self._granted.clear()

@@ -1,4 +1,4 @@
-"""Queues a node's proposals for its Raft member, and turns the member's progress into events.
+"""Queues a node's proposals and barriers (requests to catch up) for Raft, and reports results.
 
 A member ends when its disk fails, and another is opened in its place. The driver outlives them:
 

@@ -179,6 +179,7 @@ def lock_directory(path: Path) -> int:
         OSError: The directory cannot be used.
     """
     path.mkdir(parents=True, exist_ok=True)
+
     descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         file_locks.take(descriptor, file_locks.EXCLUSIVE)

@@ -118,16 +118,20 @@ class Participation:
 def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:
     """Return whether a member may start the Raft log of a new set of voters, and vote at once.
 
-    Its map ``version`` must be the one that named those voters (``group``). It must also be sure
-    that it has not voted among them before and forgotten that: either its disk has survived from an
-    earlier set of voters (``had_vote``), or its process has been running since the change
-    (``was_there``).
+    Args:
+        group: The map version that named the new voters.
+        version: The version of the member's own map.
+        had_vote: The member's disk has survived from an earlier set of voters.
+        was_there: The member's process has been running since the voters were changed.
     """
-    # The state alone is not enough:
+    has_initial_state = version == group
+
+    # The member must also be sure that it has not voted in this group before. Otherwise:
     #   1. B enters a new group, and votes for A in its first election.
     #   2. B loses its disk and restarts. It follows a member that still has the group's first map.
     #   3. B begins the group again from that map, and votes for C in the same term.
-    return version == group and (had_vote or was_there)
+    would_remember_vote = had_vote or was_there
+    return has_initial_state and would_remember_vote
 
 
 def directory_of(data: Path, group: int) -> Path:
@@ -315,5 +319,6 @@ def remove_log(directory: Path) -> None:
     for name in _FILES:
         (directory / name).unlink(missing_ok=True)
         (directory / f"{name}.new").unlink(missing_ok=True)
-    with suppress(OSError):  # a link, a mount point, or not empty
+
+    with suppress(OSError):  # It may be a link or a mount point, or have other files.
         directory.rmdir()

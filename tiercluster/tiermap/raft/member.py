@@ -53,9 +53,9 @@ class RaftMember(Generic[S]):
         session: int,
         was_sick: bool = False,
     ) -> None:
-        self._closers: list[Callable[[], None]] = []
         self._settings = settings
         self._clock = clock
+        self._closers: list[Callable[[], None]] = []  # one for each resource opened so far
         try:
             self._open(settings, application, open_wire, session, was_sick)
         except BaseException:

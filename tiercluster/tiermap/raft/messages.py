@@ -143,7 +143,7 @@ class AppendEntries(TypedDict):
 
 
 class InstallSnapshot(TypedDict):
-    """One chunk of the leader's snapshot, for a follower that lacks trimmed entries."""
+    """One chunk of the leader's snapshot, for a follower that needs entries that were trimmed."""
 
     term: Unsigned
     commit_index: Unsigned
