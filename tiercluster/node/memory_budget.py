@@ -41,13 +41,13 @@ TRANSFER_BYTES = 5 * MiB // 4  # of a thread, its buffer and its TLS connection 
 
 @dataclass(frozen=True, slots=True)
 class MemoryShortage:
-    """Says that a node's tiers do not fit its memory limit. All sizes are those of a whole machine.
+    """Describes a memory limit that is too low for the tiers. All sizes are for a whole machine.
 
     Attributes:
         limit_bytes: The memory limit.
-        needed_bytes: The lowest limit that the configured tiers fit.
+        needed_bytes: The lowest limit at which the configured tiers would fit.
         hot_bytes: A size of the hot tier that would fit; 0 if the limit is too low for any.
-        warm_bytes: The size of the warm tier that goes with it.
+        warm_bytes: The size of the warm tier that goes with ``hot_bytes``.
     """
 
     limit_bytes: int
@@ -61,11 +61,16 @@ class MemoryShortage:
 
     @classmethod
     def from_counters(cls, counters: Mapping[str, int]) -> MemoryShortage | None:
-        """Return the shortage that a node's status reports, if it reports one."""
-        sizes = [counters.get(f"memory_shortage_{field.name}", 0) for field in fields(cls)]
-        return cls(*sizes) if any(sizes) else None
+        """Return the shortage that a node's status reports, or None if it reports none."""
+        sizes = {
+            field.name: counters.get(f"memory_shortage_{field.name}", 0) for field in fields(cls)
+        }
+        if not any(sizes.values()):
+            return None
+        return cls(**sizes)
 
     def describe(self, node: str) -> str:
+        """Return a sentence that explains the shortage to the operator of ``node``."""
         return (
             f"{node} needs {short_size(self.needed_bytes)} of memory for its tiers and buffers, "
             f"but is limited to {short_size(self.limit_bytes)}, so it may be killed as it fills up"
@@ -73,6 +78,7 @@ class MemoryShortage:
 
     @property
     def advice(self) -> str:
+        """What the operator can do about the shortage."""
         raise_limit = f"raise the memory limit to {exact_size(self.needed_bytes)}"
         if not self.hot_bytes:
             return f"{raise_limit}; even the smallest tiers do not fit the current limit"
@@ -92,7 +98,8 @@ class MemoryBudget:
     size_bytes: int | None = None
     shortage: MemoryShortage | None = None
 
-    def _share(self, share: float, max_bytes: int) -> int:
+    def _buffer_size(self, share: float, max_bytes: int) -> int:
+        """Return a fraction of the budget in bytes, but no more than ``max_bytes``."""
         if self.size_bytes is None:
             return max_bytes
         return min(int(self.size_bytes * share), max_bytes)
@@ -101,65 +108,65 @@ class MemoryBudget:
 
     @property
     def unreserved_bytes(self) -> int | None:
-        """The large writes that a client may have under way without a reservation; None for all."""
+        """How much a client may have in large writes without a reservation; None for no limit."""
         return None if self.size_bytes is None else self.size_bytes // UNRESERVED_SHARE
 
     @property
     def reserved_bytes(self) -> int:
-        """The writes that have a reservation, and are not answered yet. Further ones wait."""
-        return self._share(1 / 8, MAX_RESERVED_BYTES)
+        """The limit for unanswered writes that have a reservation. Further writes wait."""
+        return self._buffer_size(1 / 8, MAX_RESERVED_BYTES)
 
     @property
     def backlog_bytes(self) -> int:
-        """The bulk requests that wait for their turn. Further ones are served at once."""
-        return self._share(1 / 4, MAX_BACKLOG_BYTES)
+        """The limit for queued bulk requests. Further requests are served at once."""
+        return self._buffer_size(1 / 4, MAX_BACKLOG_BYTES)
 
     @property
     def refused_body_bytes(self) -> int:
-        """The values of refused writes that are kept for their retries."""
-        return self._share(1 / 8, MAX_REFUSED_BODY_BYTES)
+        """The limit for the values of refused writes, which are kept for their retries."""
+        return self._buffer_size(1 / 8, MAX_REFUSED_BODY_BYTES)
 
     @property
     def disk_queue_bytes(self) -> int:
-        """The entries that wait for the disk, beyond the warm tier. Writers wait much earlier."""
-        return self._share(3 / 8, MAX_DISK_QUEUE_BYTES)
+        """The limit for entries queued for the disk, beyond the warm tier. Writers wait sooner."""
+        return self._buffer_size(3 / 8, MAX_DISK_QUEUE_BYTES)
 
     # --- reads ------------------------------------------------------------------------------------
 
     @property
     def answer_bytes(self) -> int:
-        """The answers that clients have not read yet, on both ports. Further reads wait."""
-        return self._share(1 / 6, MAX_ANSWER_BYTES)
+        """The limit for answers that clients have not read, on both ports. Further reads wait."""
+        return self._buffer_size(1 / 6, MAX_ANSWER_BYTES)
 
     @property
     def delayed_read_bytes(self) -> int:
-        """The requests of the reads that wait for that reason. Further ones are refused."""
-        return self._share(1 / 8, MAX_DELAYED_READ_BYTES)
+        """The limit for read requests that `answer_bytes` delays. Further reads are refused."""
+        return self._buffer_size(1 / 8, MAX_DELAYED_READ_BYTES)
 
     @property
     def disk_read_bytes(self) -> int:
-        """The values that were read for unfinished requests. Above it, answers are partial."""
-        return self._share(1 / 8, MAX_DISK_READ_BYTES)
+        """The limit for values read for unfinished requests. Above it, answers are partial."""
+        return self._buffer_size(1 / 8, MAX_DISK_READ_BYTES)
 
     def one_answer_bytes(self, max_bytes: int) -> int:
-        """Return the size of the values in one answer, at which the other keys are left out."""
-        return self._share(1 / 128, max_bytes)
+        """Return the limit for the values in one answer. Further keys are left out."""
+        return self._buffer_size(1 / 128, max_bytes)
 
     def transfers(self, most: int) -> int:
         """Return how many parts of large values may be transferred at once, up to ``most``."""
-        return self._share(1 / 8, most * TRANSFER_BYTES) // TRANSFER_BYTES
+        return self._buffer_size(1 / 8, most * TRANSFER_BYTES) // TRANSFER_BYTES
 
     # --- last resorts, against clients that do not wait -------------------------------------------
 
     @property
     def unread_request_bytes(self) -> int:
-        """The requests in ZeroMQ's queues. Above it, a connection is closed."""
-        return self._share(1 / 2, MAX_UNREAD_REQUEST_BYTES)
+        """The limit for requests in ZeroMQ's queues. Above it, a connection is closed."""
+        return self._buffer_size(1 / 2, MAX_UNREAD_REQUEST_BYTES)
 
     @property
     def direct_port_bytes(self) -> int:
-        """The requests and answers on the direct port. Above it, connections are closed."""
-        return self._share(1 / 2, MAX_DIRECT_PORT_BYTES)
+        """The limit for the direct port's buffers. Above it, connections are closed."""
+        return self._buffer_size(1 / 2, MAX_DIRECT_PORT_BYTES)
 
 
 AMPLE = MemoryBudget()
@@ -168,7 +175,9 @@ AMPLE = MemoryBudget()
 def plan_budget(
     limit_bytes: int | None, *, hot_bytes: int, warm_bytes: int, shards: int
 ) -> MemoryBudget:
-    """Return the budget of each shard of a machine.
+    """Return the budget of each shard of a machine: the memory that it may use for buffers.
+
+    If the tiers leave too little, the result is the minimum budget, with ``shortage`` set.
 
     Args:
         limit_bytes: The memory limit that all the shards share; None if there is none.
@@ -182,28 +191,49 @@ def plan_budget(
     process_bytes = PROCESS_BYTES + (shards - 1) * EXTRA_SHARD_BYTES
     tier_bytes = int(TIER_FACTOR * (hot_bytes + warm_bytes))
     budget_bytes = (limit_bytes - process_bytes - tier_bytes) // shards
+
     if budget_bytes >= AMPLE_BUDGET_BYTES:
         return AMPLE
     if budget_bytes >= MIN_BUDGET_BYTES:
         return MemoryBudget(budget_bytes)
 
-    # Suggest tiers of the same proportions, in whole MiB. Each shard needs 1 MiB of each tier.
-    fixed_bytes = process_bytes + shards * MIN_BUDGET_BYTES
-    scale = (limit_bytes - fixed_bytes) / tier_bytes
+    shortage = _plan_shortage(
+        limit_bytes,
+        overhead_bytes=process_bytes + shards * MIN_BUDGET_BYTES,
+        hot_bytes=hot_bytes,
+        warm_bytes=warm_bytes,
+        shards=shards,
+    )
+    return MemoryBudget(MIN_BUDGET_BYTES, shortage)
+
+
+def _plan_shortage(
+    limit_bytes: int, *, overhead_bytes: int, hot_bytes: int, warm_bytes: int, shards: int
+) -> MemoryShortage:
+    """Work out the two remedies for tiers that do not fit: smaller tiers, or a higher limit.
+
+    ``overhead_bytes`` is the least memory that the machine's shards need apart from their tiers.
+    """
+    tier_bytes = int(TIER_FACTOR * (hot_bytes + warm_bytes))
+    available_bytes = limit_bytes - overhead_bytes
+
+    # Shrink both tiers in proportion, to whole MiB.
+    scale = available_bytes / tier_bytes
     hot_mib = int(hot_bytes * scale) // MiB
     warm_mib = int(warm_bytes * scale) // MiB
-    room_mib = int((limit_bytes - fixed_bytes) / TIER_FACTOR) // MiB
-    if room_mib < 2 * shards:
-        hot_mib = warm_mib = 0
-    elif min(hot_mib, warm_mib) < shards:
-        hot_mib = min(max(hot_mib, shards), room_mib - shards)
-        warm_mib = room_mib - hot_mib
 
-    needed_mib = (fixed_bytes + tier_bytes) // MiB + 1
-    shortage = MemoryShortage(
+    min_tier_mib = shards  # Each shard needs 1 MiB of each tier.
+    total_mib = int(available_bytes / TIER_FACTOR) // MiB
+    if total_mib < 2 * min_tier_mib:  # Not even the smallest tiers fit.
+        hot_mib = warm_mib = 0
+    elif min(hot_mib, warm_mib) < min_tier_mib:  # Enlarge one tier at the other's expense.
+        hot_mib = min(max(hot_mib, min_tier_mib), total_mib - min_tier_mib)
+        warm_mib = total_mib - hot_mib
+
+    needed_mib = (overhead_bytes + tier_bytes) // MiB + 1
+    return MemoryShortage(
         limit_bytes=limit_bytes,
         needed_bytes=needed_mib * MiB,
         hot_bytes=hot_mib * MiB,
         warm_bytes=warm_mib * MiB,
     )
-    return MemoryBudget(MIN_BUDGET_BYTES, shortage)

@@ -1,4 +1,7 @@
-"""The settings of one node: frozen, validated when created, read once in `cli`, passed down."""
+"""The settings of one node. They are immutable, and validated when they are created.
+
+The command line reads them once, and passes them down to the node's components.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from tiercluster.tiermap import (
 from .memory_budget import AMPLE, MemoryBudget
 
 MiB = 2**20
+MAX_NODE_ID_BYTES = 64
 COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
 COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
 NOT_CONFIGURABLE = {"is_derived": True}  # `start` fills it in
@@ -95,7 +99,8 @@ class DetectorSettings:
         An idle node or a large cluster uses this interval to save pings. It is 2 if a lease then
         still survives one late ping, and otherwise 1.
         """
-        return 2 if 4 * self.heartbeat_s <= self.lease_s else 1
+        has_slack = 4 * self.heartbeat_s <= self.lease_s
+        return 2 if has_slack else 1
 
     @property
     def longest_gap_s(self) -> float:
@@ -162,13 +167,16 @@ class NodeSettings:
 
     @property
     def key_name(self) -> str:
-        """The node whose key this one uses: the nodes of a machine share one."""
+        """The name of this node's security key. All shards of a machine share one key."""
         return self.shard_of or self.id
 
     @property
     def node_data(self) -> Path:
-        """The ``--data`` of the whole node, in which each further shard has ``shards/N``."""
-        return self.data if self.shard_of in ("", self.id) else self.data.parent.parent
+        """The ``--data`` directory of the whole node, which may consist of several shards."""
+        is_first_shard = self.shard_of in ("", self.id)
+        if is_first_shard:
+            return self.data
+        return self.data.parent.parent  # The other shards live in DATA/shards/N.
 
     @property
     def cold_open_s(self) -> float:
@@ -204,13 +212,21 @@ class NodeSettings:
         """The address that other voters connect to if this node votes."""
         if self.map:
             return ON_ETCD
-        host, _, port = self.raft.rpartition(":")
-        return f"{self.address.rpartition(':')[0]}:{port}" if is_wildcard(host) else self.raft
+
+        raft_host, _, raft_port = self.raft.rpartition(":")
+        if not is_wildcard(raft_host):
+            return self.raft
+
+        # Nobody can connect to a wildcard such as 0.0.0.0, so use the host that clients use.
+        advertised_host, _, _ = self.address.rpartition(":")
+        return f"{advertised_host}:{raft_port}"
 
     @property
     def voters(self) -> Voters:
-        """This node and its peers; empty if it does not vote."""
-        return tuple(sorted([(self.id, self.raft_address), *self.peers])) if self.has_vote else ()
+        """The ids and Raft addresses of this node and its peers; empty if it does not vote."""
+        if not self.has_vote:
+            return ()
+        return tuple(sorted([(self.id, self.raft_address), *self.peers]))
 
     def is_sole_voter(self, known: Voters = ()) -> bool:
         """Return whether only this node votes, and so could run a cluster without other nodes.
@@ -218,19 +234,24 @@ class NodeSettings:
         Args:
             known: The voters according to a tier map. If empty, these settings decide.
         """
-        return [node for node, _ in known or self.voters] == [self.id]
+        voters = known or self.voters
+        voter_ids = [node for node, _ in voters]
+        return voter_ids == [self.id]
 
     def __post_init__(self) -> None:
-        if not self.id or len(self.id.encode()) > 64 or not _is_name(self.id):
+        """Raise `ValueError` if a setting is invalid, or conflicts with another."""
+        if not _is_valid_node_id(self.id):
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
         for node, _ in self.peers:
-            check_node_id(node)  # they go into the map
+            check_node_id(node)  # The peers' ids are stored in the tier map.
         check_domain_name(self.host)
         check_domain_name(self.zone)
+
         if not 0 < self.max_unavailable <= 1:
             raise ValueError("max_unavailable must be above 0 and at most 1")
         if not 1 <= self.replicas <= MAX_REPLICAS:
             raise ValueError(f"replicas must be from 1 to {MAX_REPLICAS}")
+
         if self.map and (self.join or self.peers):
             raise ValueError(
                 "use only one of --map (etcd), --peer (a voter) and --join (a non-voter)"
@@ -239,9 +260,12 @@ class NodeSettings:
             raise ValueError("--no-vote requires --join, and cannot be combined with --peer")
         if self.map_secrets and not self.map:
             raise ValueError("--map-secrets requires --map: add --map, or remove it")
+
         if self.weight <= 0:
             raise ValueError("weight must be above 0")
 
 
-def _is_name(text: str) -> bool:
-    return all(c.isalnum() or c in "-_." for c in text)
+def _is_valid_node_id(text: str) -> bool:
+    if not text or len(text.encode()) > MAX_NODE_ID_BYTES:
+        return False
+    return all(character.isalnum() or character in "-_." for character in text)

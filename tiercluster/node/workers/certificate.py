@@ -1,4 +1,4 @@
-"""The certificate of the direct port: made by the node, for itself, and kept only in memory."""
+"""The TLS certificate of the direct port, which a node signs itself and keeps only in memory."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tiercluster.cluster.net.tls import fingerprint_of
 
-# Clients compare the fingerprint and read nothing else, so no clock can make it invalid.
+# Clients compare the fingerprint and read nothing else, so a wrong clock cannot invalidate it.
 _NAME = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "tiercluster")])
-_SINCE = datetime(2000, 1, 1, tzinfo=UTC)
-_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
+_VALID_FROM = datetime(2000, 1, 1, tzinfo=UTC)
+_VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def new_certificate() -> tuple[bytes, bytes]:
@@ -24,9 +24,17 @@ def new_certificate() -> tuple[bytes, bytes]:
         The certificate and its private key as PEM, for `server_context`, and its fingerprint.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    certificate = x509.CertificateBuilder(
-        _NAME, _NAME, key.public_key(), x509.random_serial_number(), _SINCE, _UNTIL
-    ).sign(key, SHA256())
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    identity = certificate.public_bytes(Encoding.PEM) + secret
-    return identity, fingerprint_of(certificate.public_bytes(Encoding.DER))
+    builder = x509.CertificateBuilder(
+        issuer_name=_NAME,
+        subject_name=_NAME,
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=_VALID_FROM,
+        not_valid_after=_VALID_UNTIL,
+    )
+    certificate = builder.sign(key, SHA256())
+
+    key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    certificate_pem = certificate.public_bytes(Encoding.PEM)
+    fingerprint = fingerprint_of(certificate.public_bytes(Encoding.DER))
+    return certificate_pem + key_pem, fingerprint

@@ -1,8 +1,8 @@
 """The client port: the ZeroMQ socket on which clients and other members send their requests.
 
-It knows each connection's credential, and counts what ZeroMQ holds for it. The limits are in
-`node/access/backpressure.py`. A connection's *identity* is its routing id, and then its key if it
-has one.
+The port knows each connection's credential, and counts the bytes that ZeroMQ buffers for it. The
+limits are in `node/access/backpressure.py`. A connection's *identity* is its ZeroMQ routing id,
+followed by its public key if it has one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.access.check import ANYBODY, Credential
-from tiercluster.node.access.security import NodeKeys, load_node_keys
+from tiercluster.node.access.security import KeyPair, NodeKeys, load_node_keys
 from tiercluster.node.access.shares import holding_more
 from tiercluster.node.settings import NodeSettings
 from tiercluster.platforms.traffic import traffic_of
@@ -37,12 +37,12 @@ from .resources import REMEDY, client_connection_table
 
 MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
-FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
-UNKNOWN_KEY_LOG_S = 10.0
+FULL_WARNING_INTERVAL_S = 60.0  # between two warnings that there is no room for connections
+UNKNOWN_KEY_WARNING_INTERVAL_S = 10.0
 STUCK_S = 5.0  # a connection that has sent nothing for so long is not merely slow
 SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
-_SILENT = -1  # in place of an application: the connections that have sent no request
-_MORE = int(zmq.SNDMORE) | NOBLOCK
+_UNKNOWN_APPLICATION = -1  # stands for the connections that have not sent a request yet
+_SEND_MORE = int(zmq.SNDMORE) | NOBLOCK
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -67,23 +67,20 @@ class ClientPort:
     ) -> None:
         self._poller = poller
         self._counters = counters
-        if keys:
-            # ZeroMQ counts its routing ids up from an unseeded rand(), and ends the process if a
-            # client has chosen the next one.
-            ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), signed=True))
         self._sockets = OpenSockets()
         self._has_restrictions = bool(keys and keys.restrictions)
-        self.socket = router = context.socket(zmq.ROUTER)
         self._server_key = keys.server if keys else None
-        tune(router, self._server_key)
-        # ZeroMQ learns that messages have left a queue only in steps of half its length. So a queue
-        # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
-        router.sndhwm = 2 * SEND_MESSAGES
-        router.handshake_ivl = HANDSHAKE_MS  # clients may be far away
-        router.router_mandatory = True  # else it drops an answer to a full queue in silence
-        router.copy_threshold = 0
-        self.listener = Listener(router, settings.listen)
-        self.connections = Connections(router, client_connection_table())
+        self._is_discarding = False  # frames of a refused message are still to be read
+        self._last_caller = b"", b""  # the identity and the key of the last request
+        self._next_full_warning_at = 0.0
+
+        if keys:
+            _randomize_routing_ids()
+        self.socket = _open_router(context, self._server_key)
+        self.listener = Listener(self.socket, settings.listen)
+        self.connections = Connections(self.socket, client_connection_table())
+
+        # Track how much memory each connection's answers and requests take.
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
             self._identities, self._drop, self._application_of, _is_sending, settings.memory
@@ -91,31 +88,35 @@ class ClientPort:
         self._unread_requests = UnreadRequests(
             self.connections, self._identities, _received_bytes, self._drop, settings.memory
         )
-        self._is_discarding = False  # frames of a refused message are still to be read
-        self._caller = b"", b""  # the identity and the key of the last request
-        self._log_full_at = 0.0
-        self._access = (
-            KeyAuthorizer(keys, settings.credentials, settings.key_name)
-            if keys and settings.credentials
-            else None
-        )
-        self._authenticator = self._access.guard(context) if self._access else None
-        poller.register(router)
+
+        self._authorizer: KeyAuthorizer | None = None
+        self._authenticator: ThreadAuthenticator | None = None
+        if keys and settings.credentials:
+            self._authorizer = KeyAuthorizer(keys, settings.credentials, settings.key_name)
+            self._authenticator = self._authorizer.start_authenticator(context)
+
+        poller.register(self.socket)
         poller.register(self.connections.monitor)
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Apply reloaded security keys, and disconnect clients that were revoked or changed role.
 
-        Thus no pushed message and no late answer reaches those clients.
+        Disconnecting those clients ensures that no pushed message or late answer reaches them.
         """
-        assert self._access is not None
-        before = self._access.credentials
-        after = keys.credentials
-        self._access.use_keys(keys)
+        assert self._authorizer is not None
+        old_credentials = self._authorizer.credentials
+        new_credentials = keys.credentials
+        self._authorizer.use_keys(keys)
         self._has_restrictions = bool(keys.restrictions)
-        kept = {key for key in before.keys() & after.keys() if after[key].role is before[key].role}
-        if len(kept) < len(before):
-            self.connections.keep_only(kept)
+
+        unchanged_keys = {
+            key
+            for key in old_credentials.keys() & new_credentials.keys()
+            if new_credentials[key].role is old_credentials[key].role
+        }
+        if len(unchanged_keys) < len(old_credentials):
+            self.connections.keep_only(unchanged_keys)
+
         if keys.server != self._server_key:
             self._server_key = keys.server
             self.listener.show(keys.server.public, keys.server.secret)
@@ -131,75 +132,100 @@ class ClientPort:
     def receive(self) -> bool:
         """Read one request and pass it to `on_request`; return whether more input is waiting.
 
-        A message may have millions of frames, and ZeroMQ gives no other before its last. So one
-        with too many is refused for its first frames, and the rest are thrown away in slices.
+        A malicious message may have millions of frames, and ZeroMQ delivers no other message until
+        all of them are read. So only the first few frames are passed on (to be refused), and later
+        calls discard the rest in batches.
         """
         router = self.socket
         try:
             if self._is_discarding:
-                self._discard_some()
+                self._discard_frames()
             else:
                 message = [router.recv(NOBLOCK, copy=False)]
                 while message[-1].more and len(message) <= MAX_FRAMES:
                     message.append(router.recv(NOBLOCK, copy=False))
                 self._is_discarding = message[-1].more
-                self._pass_on(message)
-        except zmq.Again:  # only its state has changed
+                self._dispatch(message)
+        except zmq.Again:  # The poller reported a change of the socket's state, not a message.
             pass
+
         if is_readable(router):
             return True
-        self._poller.used.discard(router)  # its descriptor signals again
+
+        # The socket is empty, so the poller can rely on its descriptor again.
+        self._poller.used.discard(router)
         return False
 
-    def _discard_some(self) -> None:
+    def _discard_frames(self) -> None:
+        """Read and discard the next batch of frames of a message that has too many."""
         for _ in range(DISCARDED_AT_ONCE):
             self._is_discarding = self.socket.recv(NOBLOCK, copy=False).more
             if not self._is_discarding:
                 return
 
-    def _pass_on(self, message: list[zmq.Frame]) -> None:
+    def _dispatch(self, message: list[zmq.Frame]) -> None:
         """Identify a request's sender by its connection's verified key, and call `on_request`."""
-        source = source_of(message[-1])
-        key = user_of(message[-1]) if self._access else b""
-        sender = self._access.credentials.get(key) if self._access else ANYBODY
+        descriptor = source_of(message[-1])
+        if self._authorizer:
+            key = user_of(message[-1])
+            sender = self._authorizer.credentials.get(key)
+        else:
+            key = b""
+            sender = ANYBODY
+
         if sender is None:
             # The key was revoked while the request was queued: hang up without an answer. A client
-            # that has a new key reconnects with it and asks again; ZAP refuses any other.
+            # that has a new key reconnects with it and retries; the authenticator refuses others.
             self._counters["forbidden"] += 1
-            self.connections.shut(source)
-        elif source < 0 or len(message[0]) == ID_BYTES:
-            # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
-            # client may choose an identity whose answers would go to the direct port.
+            self.connections.shut(descriptor)
+            return
+
+        routing_id = message[0].bytes
+        if descriptor < 0 or len(routing_id) == ID_BYTES:
+            # A ZMTP 1.0 connection has no known descriptor, so it could never be closed. And the
+            # answers to a routing id of this length would be sent to the direct port by mistake.
             self._counters["bad_requests"] += 1
-            self.connections.shut(source)
-        elif (identity := message[0].bytes + key) not in self._unread_requests.dropped:
-            frames = [frame.bytes for frame in message[1:]]
-            if key:
-                self._sockets.note(identity, source)
-                if source in self.connections.without_room:
-                    self._find_room(source, sender)
-            self._unread_requests.read(source, frames)
-            self._identities[source] = identity
-            self.connections.keys[source] = key
-            self._caller = identity, key
-            self.on_request(identity, frames, sender, source not in self.connections.without_room)
+            self.connections.shut(descriptor)
+            return
+
+        identity = routing_id + key
+        if identity in self._unread_requests.dropped:
+            return
+
+        if key:
+            self._sockets.note(identity, descriptor)
+            if descriptor in self.connections.without_room:
+                self._make_room_for(descriptor, sender)
+
+        frames = [frame.bytes for frame in message[1:]]
+        self._unread_requests.read(descriptor, frames)
+        self._identities[descriptor] = identity
+        self.connections.keys[descriptor] = key
+        self._last_caller = identity, key
+
+        is_within_limit = descriptor not in self.connections.without_room
+        self.on_request(identity, frames, sender, is_within_limit)
 
     def _application_of(self, identity: bytes) -> int:
         """Return the id of the client application that a connection or public key belongs to.
 
-        The result is _SILENT for an unknown key, and TRUSTED if the node runs without keys.
+        Return _UNKNOWN_APPLICATION for an unknown key, and TRUSTED if the node runs without keys.
         """
-        if self._access is None:
+        if self._authorizer is None:
             return TRUSTED
-        sender = self._access.credentials.get(identity[-KEY_CHARACTERS:])
-        return _SILENT if sender is None else sender.application
+
+        public_key = identity[-KEY_CHARACTERS:]  # An identity ends with its connection's key.
+        sender = self._authorizer.credentials.get(public_key)
+        if sender is None:
+            return _UNKNOWN_APPLICATION
+        return sender.application
 
     def key_of(self, identity: bytes) -> bytes:
         """Return the verified public key of the connection whose request is being served.
 
         The result is empty for any other connection, and if the node runs without keys.
         """
-        caller, key = self._caller
+        caller, key = self._last_caller
         return key if identity == caller else b""
 
     # --- answers ----------------------------------------------------------------------------------
@@ -215,39 +241,41 @@ class ClientPort:
         stays in memory until the client has read it. A ``trailer`` is a small message that follows
         a large answer and is tracked in its place, so that the copy is counted too.
         """
-        # A routing id alone does not say who gets the answer:
-        # 1. A client waits for the disk, and disconnects.
-        # 2. A restricted application connects, chooses that routing id, and sends nothing.
-        # 3. It would get the value from the disk.
+        # With restricted applications, never answer a closed connection. Otherwise:
+        # 1. A client asks for a value on disk, and disconnects.
+        # 2. A restricted application connects, chooses the same routing id, and sends nothing.
+        # 3. That application receives the first client's value.
         if self._has_restrictions and not self._sockets.is_open(identity):
             return True
-        routing_id = identity[:-KEY_CHARACTERS] if self._access else identity
+
+        routing_id = identity[:-KEY_CHARACTERS] if self._authorizer else identity
         self._poller.used.add(self.socket)
         size = sum(map(len, frames))
         unread = self.unread_answers
         try:
-            if size < SMALL_BYTES:
+            if size < SMALL_BYTES:  # Small answers are not counted.
                 send_frames(self.socket, [routing_id, *frames])
             elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
+                receipt = self._send_with_receipt(routing_id, frames)
                 if trailer is not None:
-                    self._send_with_receipt(routing_id, frames)  # which does not copy the body
-                    frames = trailer
-                unread.sent(identity, size, self._send_with_receipt(routing_id, frames), now)
+                    receipt = self._send_with_receipt(routing_id, trailer)
+                unread.sent(identity, size, receipt, now)
             else:
                 send_frames(self.socket, [routing_id, *frames])
                 unread.sent(identity, size, None, now)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
-            if error.errno != zmq.EHOSTUNREACH:  # the client has hung up
+            if error.errno != zmq.EHOSTUNREACH:  # EHOSTUNREACH: the client has hung up.
                 raise
         return True
 
     def _send_with_receipt(self, routing_id: bytes, frames: list[bytes]) -> Receipt:
+        """Send a message without copying its body; the receipt tells when ZeroMQ releases it."""
         for frame in (routing_id, *frames[:-1]):
-            self.socket.send(frame, _MORE)
+            self.socket.send(frame, _SEND_MORE)
         return self.socket.send(frames[-1], NOBLOCK, copy=False, track=True)
 
     # --- connections ------------------------------------------------------------------------------
@@ -257,25 +285,32 @@ class ClientPort:
         connections = self.connections
         connections.read_monitor()
         self._counters["hung_up"] = connections.hung_up
-        if connections.without_room and now >= self._log_full_at:
-            self._log_full_at = now + FULL_LOG_S
+
+        if connections.without_room and now >= self._next_full_warning_at:
+            self._next_full_warning_at = now + FULL_WARNING_INTERVAL_S
             log.warning("connections_full", connections=len(connections), remedy=REMEDY)
 
-    def _find_room(self, source: int, sender: Credential) -> None:
+    def _make_room_for(self, descriptor: int, sender: Credential) -> None:
         """Admit a connection over the limit, if another application has more connections.
 
-        It displaces the oldest connection of the application with the most. This happens at its
-        first request, because its own application is unknown before.
+        The new connection displaces the oldest one of the application that has the most. This is
+        decided at its first request, because its own application is unknown until then.
         """
         connections = self.connections
-        if source in connections.keys:
+        has_sent_before = descriptor in connections.keys
+        if has_sent_before:
             return
-        places = [fd for fd in connections if fd not in connections.without_room]
-        holders = [self._application_of(connections.keys.get(fd, b"")) for fd in places]
-        held = Counter(holders)
-        del held[TRUSTED]  # the links between nodes never give way
-        if larger := holding_more(held, sender.application):
-            connections.displace(places[holders.index(larger[0])], source)
+
+        admitted = [fd for fd in connections if fd not in connections.without_room]  # oldest first
+        applications = [self._application_of(connections.keys.get(fd, b"")) for fd in admitted]
+        connection_counts = Counter(applications)
+        del connection_counts[TRUSTED]  # The links between nodes are never displaced.
+
+        larger_applications = holding_more(connection_counts, sender.application)
+        if larger_applications:
+            largest_application = larger_applications[0]
+            oldest_descriptor = admitted[applications.index(largest_application)]
+            connections.displace(oldest_descriptor, descriptor)
 
     def count_unread_requests(self, now: float) -> list[bytes]:
         """Measure the requests that ZeroMQ is buffering, to enforce the limits on their memory.
@@ -284,16 +319,44 @@ class ClientPort:
             The identities of the connections on which a long request is arriving.
         """
         unread = self._unread_requests
-        growing = unread.recount(now)
-        if not (growing or unread.dropped) or is_readable(self.socket):
+        arriving_identities = unread.recount(now)
+        if not arriving_identities and not unread.dropped:
             return []
-        unread.dropped.clear()  # all their requests are thrown away
-        return growing
+        if is_readable(self.socket):  # The buffered bytes may belong to complete requests.
+            return []
+
+        # The socket is empty, so every request of the dropped connections has been discarded.
+        unread.dropped.clear()
+        return arriving_identities
 
     def _drop(self, descriptor: int, reason: str, held_bytes: int) -> None:
+        """Disconnect a client whose buffered messages take too much memory, and log why."""
         self._counters[f"clients_dropped_{reason}"] += 1
         log.warning("client_dropped", reason=reason, held_bytes=held_bytes)
         self.connections.shut(descriptor)
+
+
+def _randomize_routing_ids() -> None:
+    """Seed the C library's rand(), so that clients cannot predict ZeroMQ's routing ids.
+
+    ZeroMQ counts its routing ids up from an unseeded rand(), and aborts the process if a client has
+    already chosen the next one.
+    """
+    ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), signed=True))
+
+
+def _open_router(context: Context, server_key: KeyPair | None) -> zmq.Socket[bytes]:
+    """Create and configure the port's ROUTER socket, without binding it."""
+    router = context.socket(zmq.ROUTER)
+    tune(router, server_key)
+
+    # ZeroMQ learns that messages have left a queue only in steps of half its length. So a queue
+    # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
+    router.sndhwm = 2 * SEND_MESSAGES
+    router.handshake_ivl = HANDSHAKE_MS  # Clients may be far away.
+    router.router_mandatory = True  # Raise if a queue is full, instead of dropping the answer.
+    router.copy_threshold = 0
+    return router
 
 
 def _received_bytes(descriptor: int) -> int:
@@ -312,22 +375,29 @@ class OpenSockets(OrderedDict[bytes, tuple[int, int | None]]):
 
     It maps each identity to the descriptor and inode of the socket that brought its first request.
 
-    ZeroMQ closes a socket before it releases its routing id; the monitor is read too late to tell.
-    Closed ones stay for a while, because their queued requests may name a reused descriptor.
+    ZeroMQ closes a socket before it releases its routing id, and the monitor reports that too late.
+    Closed sockets are remembered for a while, because their queued requests may name a descriptor
+    that has been reused.
     """
 
     def note(self, identity: bytes, descriptor: int) -> None:
+        """Remember the socket of a new identity, and gradually forget closed sockets."""
         if identity in self:
             return
         self[identity] = descriptor, _inode_of(descriptor)
-        # Two are examined for each new one, so at most about half of a longer table are closed.
-        for _ in range(2 if len(self) > SPARE_SOCKETS else 0):
-            if self.is_open(oldest := next(iter(self))):
-                self.move_to_end(oldest)
+        if len(self) <= SPARE_SOCKETS:
+            return
+
+        # Checking two old entries for each new one keeps at least about half of the table open.
+        for _ in range(2):
+            oldest_identity = next(iter(self))
+            if self.is_open(oldest_identity):
+                self.move_to_end(oldest_identity)
             else:
-                del self[oldest]
+                del self[oldest_identity]
 
     def is_open(self, identity: bytes) -> bool:
+        """Return whether the identity's descriptor still refers to its original socket."""
         descriptor, inode = self.get(identity, (-1, None))
         return inode is not None and inode == _inode_of(descriptor)
 
@@ -354,7 +424,7 @@ class KeyAuthorizer:
         self.credentials = keys.credentials
         self._directory = directory
         self._node = node
-        self._log_at = 0.0
+        self._next_warning_at = 0.0
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Accept exactly these keys from now on.
@@ -367,39 +437,41 @@ class KeyAuthorizer:
         """Return whether to admit a new connection's key. ZeroMQ's authenticator calls this."""
         is_known = key in self.credentials
         if not is_known:
-            self._log_unknown(key)
+            self._log_unknown_key(key)
         return is_known
 
-    def guard(self, context: Context) -> ThreadAuthenticator:
+    def start_authenticator(self, context: Context) -> ThreadAuthenticator:
         """Start and return the thread that authenticates this context's CURVE connections."""
         authenticator = ThreadAuthenticator(context)
         authenticator.start()
         authenticator.configure_curve_callback(domain="*", credentials_provider=self)
         return authenticator
 
-    def _log_unknown(self, key: bytes) -> None:
-        """Log an unknown key, but rarely enough not to flood the log."""
-        if (now := monotonic()) < self._log_at:
+    def _log_unknown_key(self, key: bytes) -> None:
+        """Warn that an unknown key has tried to connect, but rarely enough not to flood the log."""
+        now = monotonic()
+        if now < self._next_warning_at:
             return
-        self._log_at = now + UNKNOWN_KEY_LOG_S
-        whose = self._whose(key)
-        missing = (
-            "" if whose else f"if you trust it, copy its .key file into {self._directory}, then "
-        )
-        log.warning(
-            "key_not_known",
-            whose=whose or "somebody",
-            key=key.decode(),
-            remedy=f"{missing}kill -HUP {os.getpid()}",
-        )
+        self._next_warning_at = now + UNKNOWN_KEY_WARNING_INTERVAL_S
 
-    def _whose(self, key: bytes) -> str:
-        """Return the node with this key, if the key was added to the directory since the last load.
+        owner = self._find_owner_on_disk(key)
+        remedy = f"kill -HUP {os.getpid()}"  # makes this process reload its keys
+        if not owner:
+            owner = "somebody"
+            remedy = f"if you trust it, copy its .key file into {self._directory}, then {remedy}"
+        log.warning("key_not_known", whose=owner, key=key.decode(), remedy=remedy)
 
-        Otherwise return "".
+    def _find_owner_on_disk(self, key: bytes) -> str | None:
+        """Return the node that has this key according to the credentials directory, or None.
+
+        This finds a key that was added to the directory after the keys were last loaded.
         """
         try:
-            known = load_node_keys(self._directory, self._node).nodes
+            keys_on_disk = load_node_keys(self._directory, self._node)
         except ValueError:
-            return ""
-        return next((node for node, public in known if public == key), "")
+            return None
+
+        for node, public_key in keys_on_disk.nodes:
+            if public_key == key:
+                return node
+        return None

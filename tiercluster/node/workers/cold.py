@@ -1,7 +1,7 @@
-"""Starts the child process that does the node's disk I/O, sends it commands, and sees it die.
+"""Runs the child process that does the node's disk I/O, sends it commands, and detects its exit.
 
-Used only by the shard's thread, which it never blocks: commands that the process cannot accept yet
-are buffered here, and refused beyond a limit.
+Only the shard's thread uses this module, and is never blocked by it: commands that the process
+cannot accept yet are buffered here, and refused beyond a limit.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import subprocess
 from collections import deque
 from pathlib import Path
 from socket import SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, send_fds, socket, socketpair
+from typing import NamedTuple
 
 import structlog
 import zmq
@@ -59,6 +60,14 @@ _READ_WRITE = int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
 log = structlog.get_logger("tiercluster.cold")
 
 
+class _StoreArguments(NamedTuple):
+    """The command-line arguments that tell the disk process which store to open."""
+
+    directory: Path
+    data: Path
+    node: str
+
+
 class ColdProcess:
     """Starts and talks to the child process that does all of the cold tier's disk I/O.
 
@@ -82,12 +91,16 @@ class ColdProcess:
         data: Path | None = None,
         node: str = "",
     ) -> None:
-        self._store_args = directory.absolute(), (data or directory.parent).absolute(), node
-        self._poller = poller
+        if data is None:
+            data = directory.parent
+        self._store = _StoreArguments(directory.absolute(), data.absolute(), node)
         self._child: _Child | None = None
+        self._unreaped: list[subprocess.Popen[bytes]] = []  # killed, but stuck in disk I/O
+
         self.descriptor = -1
-        self._watched = (-1, 0)
-        self._unreaped: list[subprocess.Popen[bytes]] = []
+        self._poller = poller
+        self._polled_descriptor = -1
+        self._polled_events = 0
 
     @property
     def wants_write(self) -> bool:
@@ -100,7 +113,7 @@ class ColdProcess:
         return self._child.process.pid if self._child else None
 
     def launch(self) -> None:
-        """Start the process, unless it runs. It touches no disk before its first command."""
+        """Start the process if it is not running. It touches no disk before its first command."""
         if self._child is None:
             self._child = self._start()
 
@@ -113,9 +126,10 @@ class ColdProcess:
             self.launch()
         if self._child is None:
             return False
-        is_taken = self._child.tell(command)
-        self._watch()
-        return is_taken
+
+        is_accepted = self._child.tell(command)
+        self._update_poller()
+        return is_accepted
 
     def drain(self) -> list[ColdAnswer]:
         """Return the answers received since the last call, and `ColdDied` if the process ended."""
@@ -123,6 +137,7 @@ class ColdProcess:
         child = self._child
         if child is None:
             return answers
+
         try:
             child.send()
             while frame := child.frames.next():
@@ -133,8 +148,8 @@ class ColdProcess:
                         child.cause_of_death = reason  # reported together with the exit code
                     case (
                         ColdStarted() | ColdOpening() | ColdSpace() | ColdActivity() | ColdDelayed()
-                    ) as news:
-                        answers.append(news)
+                    ) as notification:  # not the answer to a command
+                        answers.append(notification)
                     case ColdOpened() as opened:
                         del frame  # the node is about to unpack the index, and needs the memory
                         return_free_pages()
@@ -146,21 +161,25 @@ class ColdProcess:
         except EOFError:
             if child.has_ended():
                 answers.append(self._reap(child))
-        self._watch()
+
+        self._update_poller()
         return answers
 
     def close(self, timeout_s: float) -> None:
-        """Let the process finish its commands; kill it after ``timeout_s``."""
+        """Ask the process to finish its commands and exit, and kill it after ``timeout_s``."""
         child = self._child
         if child is None:
             return
+
         child.tell(ColdStop())
-        until = awake_time() + timeout_s
-        while self._child is not None and (left_s := until - awake_time()) > 0:
-            poll = select.poll()
-            poll.register(child.fileno(), select.POLLIN | (select.POLLOUT if child.unsent else 0))
-            poll.poll(left_s * 1000)
+        deadline = awake_time() + timeout_s
+        while self._child is not None:  # `drain` clears this when the process has exited.
+            remaining_s = deadline - awake_time()
+            if remaining_s <= 0:
+                break
+            child.wait_until_ready(remaining_s)
             self.drain()
+
         if self._child is not None:
             child.process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -170,77 +189,103 @@ class ColdProcess:
     # --- the process ----------------------------------------------------------------------------
 
     def _start(self) -> _Child | None:
-        """Start the process. Blocks for a few milliseconds, until its exec."""
+        """Start the disk process, or return None on failure. Blocks for a few milliseconds."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
-            return _Child(self._store_args)
+            return _Child(self._store)
         except OSError as error:
             log.error("cold_process_not_started", error=str(error))
             return None
 
     def _reap(self, child: _Child) -> ColdDied:
+        """Clean up after a disk process that has ended, and return an event that says why."""
         self._child = None
-        self._watch()  # while the descriptor is still open
+        self._update_poller()  # Unregister the descriptor while it is still open.
         child.close()
-        code = child.process.poll()
-        if code is None:  # stuck in disk I/O
+
+        exit_code = child.process.poll()
+        if exit_code is None:  # The process is stuck in disk I/O.
             child.process.kill()
             self._unreaped.append(child.process)
-        died = ColdDied(": ".join(filter(None, (_exit_text(code), child.cause_of_death))))
-        if code != 0:
-            log.error("cold_process_died", reason=died.reason)
-        return died
 
-    def _watch(self) -> None:
+        reason = _describe_exit(exit_code)
+        if child.cause_of_death:
+            reason += f": {child.cause_of_death}"
+        if exit_code != 0:
+            log.error("cold_process_died", reason=reason)
+        return ColdDied(reason)
+
+    def _update_poller(self) -> None:
         """Keep the socket of the current disk process registered with the poller.
 
         It is watched for reading, and also for writing while a command is only partly sent.
         """
-        self.descriptor = self._child.fileno() if self._child else -1
-        wanted = self.descriptor, _READ_WRITE if self.wants_write else _READ
-        if self._poller is None or wanted == self._watched:
+        descriptor = self._child.fileno() if self._child else -1
+        self.descriptor = descriptor
+        events = _READ_WRITE if self.wants_write else _READ
+        is_unchanged = descriptor == self._polled_descriptor and events == self._polled_events
+        if self._poller is None or is_unchanged:
             return
-        if self._watched[0] not in (-1, wanted[0]):
-            self._poller.unregister(self._watched[0])
-        if wanted[0] != -1:
-            self._poller.register(*wanted)
-        self._watched = wanted
+
+        if self._polled_descriptor not in (-1, descriptor):  # It belongs to an earlier process.
+            self._poller.unregister(self._polled_descriptor)
+        if descriptor != -1:
+            self._poller.register(descriptor, events)
+        self._polled_descriptor = descriptor
+        self._polled_events = events
 
 
 class _Child:
-    """One running process and the sockets to it. OSError if it cannot be started."""
+    """One running disk process, and the sockets that connect this process to it.
 
-    def __init__(self, store_args: tuple[Path, Path, str]) -> None:
-        self._socket, commands = socketpair()
-        self._faults, faults = socketpair()
-        self._connections, connections = socketpair()
+    Raises:
+        OSError: The process cannot be started.
+    """
+
+    def __init__(self, store: _StoreArguments) -> None:
+        self._socket, child_commands = socketpair()  # for commands and their answers
+        self._fault_socket, child_faults = socketpair()  # for injected faults
+        self._handoff_socket, child_handoffs = socketpair()  # for passing on TCP connections
+
         # If we waited to send a command while the process waits to send an answer, both would hang.
-        for end in (self._socket, self._faults, self._connections):
+        for end in (self._socket, self._fault_socket, self._handoff_socket):
             end.setblocking(False)  # noqa: FBT003 - positional only
-        with commands, faults, connections:
-            for end in (self._socket, commands):
+
+        with child_commands, child_faults, child_handoffs:
+            for end in (self._socket, child_commands):
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
                 end.setsockopt(SOL_SOCKET, SO_RCVBUF, SOCKET_BYTES)
             try:
-                self.process = _spawn(store_args, commands, faults, connections)
+                self.process = _spawn(store, child_commands, child_faults, child_handoffs)
             except OSError:
                 self.close()
                 raise
+
+        self.cause_of_death: str | None = None
+        self._closed_at: float | None = None  # when its sockets were found closed
+
         self.frames = ColdFrameReader(self._socket)
-        self.cause_of_death = ""
-        self._closed_at = 0.0  # when its sockets were found closed
         self.unsent: deque[Buffer] = deque()
-        self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
-        self._waiting_bytes = 0
-        self._about_parts: set[int] = set()  # request ids of unanswered part and ledger commands
+        self._pending_sizes: deque[int] = deque()  # of the unanswered commands, oldest first
+        self._pending_bytes = 0
+        self._pending_part_requests: set[int] = set()  # ids of unanswered part and ledger commands
+
+    def wait_until_ready(self, timeout_s: float) -> None:
+        """Block until an answer can be read, or more of a buffered command can be sent."""
+        events = select.POLLIN
+        if self.unsent:
+            events |= select.POLLOUT
+        poll = select.poll()
+        poll.register(self.fileno(), events)
+        poll.poll(timeout_s * 1000)
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def close(self) -> None:
         self._socket.close()
-        self._faults.close()
-        self._connections.close()
+        self._fault_socket.close()
+        self._handoff_socket.close()
 
     def has_ended(self) -> bool:
         """Return whether a process that has closed its sockets has exited, or has taken too long.
@@ -248,9 +293,11 @@ class _Child:
         The socket stays readable meanwhile, so this is called again soon.
         """
         now = monotonic()
-        self._closed_at = self._closed_at or now
-        is_known = self.process.poll() is not None
-        return is_known or now >= self._closed_at + EXIT_TIMEOUT_S
+        if self._closed_at is None:
+            self._closed_at = now
+
+        has_exited = self.process.poll() is not None
+        return has_exited or now >= self._closed_at + EXIT_TIMEOUT_S
 
     def tell(self, command: ColdCommand) -> bool:
         """Send or buffer a command, and return False if too many are unanswered."""
@@ -261,41 +308,51 @@ class _Child:
             self.process.kill()
             return True
         if isinstance(command, ColdPartCommand | ColdLedgerCommand):
-            return self._tell_about_part(command)
+            return self._tell_part_command(command)
         if self._is_full() and not isinstance(command, ColdStop):
             return False
-        pieces = encode(command)
-        self._waiting.append(size := sum(map(len, pieces)))
-        self._waiting_bytes += size
-        self.unsent += pieces
+
+        buffers = encode(command)
+        size = sum(map(len, buffers))
+        self._pending_sizes.append(size)
+        self._pending_bytes += size
+        self.unsent += buffers
         self.send()
         return True
 
-    def _tell_about_part(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
-        """Send the disk process a command about a large value's part or persistent entries.
+    def _tell_part_command(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
+        """Send the disk process a command about a part of a large value, or about the ledger.
 
         Return False if it cannot be sent. These commands have their own limit, so that they never
         crowd out the reads and writes of ordinary entries.
         """
-        reserved = 1 if isinstance(command, ColdLedgerCommand) else 0
-        if len(self._about_parts) >= PART_COMMANDS_LIMIT + reserved:
+        limit = PART_COMMANDS_LIMIT
+        if isinstance(command, ColdLedgerCommand):
+            limit += 1  # Part commands cannot use up the room for a ledger command.
+        if len(self._pending_part_requests) >= limit:
             return False
+
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
+            # Pass on the connection over which the disk process will transfer the part.
             try:
-                send_fds(self._connections, [b"."], [command.descriptor])
+                send_fds(self._handoff_socket, [b"."], [command.descriptor])
             except OSError:
                 return False
-        self._about_parts.add(command.request_id)
+
+        self._pending_part_requests.add(command.request_id)
         self.unsent += encode(command)
         self.send()
         return True
 
     def _is_full(self) -> bool:
-        return len(self._waiting) >= WAITING_LIMIT or self._waiting_bytes >= WAITING_BYTES_LIMIT
+        return (
+            len(self._pending_sizes) >= WAITING_LIMIT or self._pending_bytes >= WAITING_BYTES_LIMIT
+        )
 
     def _tell_fault(self, fault: ColdFault) -> bool:
+        """Send a fault to inject, bypassing queued commands. Return False if sending fails."""
         try:
-            send(self._faults, deque(encode(fault)))
+            send(self._fault_socket, deque(encode(fault)))
         except OSError:
             return False
         return True
@@ -310,32 +367,42 @@ class _Child:
         """Remove an answered command from the count of commands that the disk process has pending.
 
         Commands are answered in the order in which they were sent, except those about parts and
-        persistent entries, which are matched by their request ids.
+        the ledger, which are matched by their request ids.
         """
-        if (request_id := getattr(answer, "request_id", UNASKED)) in self._about_parts:
-            self._about_parts.remove(request_id)
-        elif not (isinstance(answer, ColdFailed) and answer.request_id == UNASKED):
-            self._waiting_bytes -= self._waiting.popleft()
+        request_id = getattr(answer, "request_id", UNASKED)
+        if request_id in self._pending_part_requests:
+            self._pending_part_requests.remove(request_id)
+            return
+
+        is_unsolicited_failure = isinstance(answer, ColdFailed) and request_id == UNASKED
+        if not is_unsolicited_failure:
+            self._pending_bytes -= self._pending_sizes.popleft()
 
 
-def _spawn(store_args: tuple[Path, Path, str], *sockets: socket) -> subprocess.Popen[bytes]:
+def _spawn(store: _StoreArguments, *sockets: socket) -> subprocess.Popen[bytes]:
     """Start the cold tier's disk process, and pass it the sockets and the store's arguments.
 
     It gets this process's module search path, and skips Python's `site` module (``-S``).
     """
-    ends = [end.fileno() for end in sockets]
-    arguments = (*ends, *store_args)
-    with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
+    descriptors = [end.fileno() for end in sockets]
+    arguments = [str(descriptor) for descriptor in descriptors]
+    arguments += [str(store.directory), str(store.data), store.node]
+
+    # The child inherits the blocked signals, so they cannot end it before it starts ignoring them.
+    with blocked(*STOP_AND_RELOAD):
         return subprocess.Popen(
-            python_command("-S", "-m", "tiercluster.node.cold", *map(str, arguments)),
+            python_command("-S", "-m", "tiercluster.node.cold", *arguments),
             env=python_environment(os.environ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
-            pass_fds=ends,
+            pass_fds=descriptors,
         )
 
 
-def _exit_text(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
+    """Describe how a process ended, given its exit code, which is None if it still runs."""
     if code is None:
         return "closed its sockets"
-    return f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+    if code < 0:
+        return f"killed by signal {-code}"
+    return f"exit code {code}"

@@ -68,6 +68,7 @@ class ControlWorker:
         self.become_ready = on_ready
         self._on_end = on_end
         self._save = save
+
         self._coordinator = Coordinator(
             settings=settings,
             process_id=process_id,
@@ -80,6 +81,7 @@ class ControlWorker:
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()
+
         self._log = log.bind(node=settings.id)
         self._is_stopping = threading.Event()
         self._turned_at = self._shard_reported_at = monotonic()
@@ -98,7 +100,7 @@ class ControlWorker:
         return self.inbox.tell(report)
 
     def stop(self) -> None:
-        """Begin a clean stop; `on_end` follows."""
+        """Begin a clean stop. The thread calls ``on_end`` when it has finished."""
         self._is_stopping.set()
         self.inbox.tell(StopRequested())
 
@@ -119,6 +121,7 @@ class ControlWorker:
         return self._view
 
     def life(self) -> Life:
+        """Return the node's status line and when its threads last ran, for health checks."""
         return Life.of(self._view, self._turned_at, self._shard_reported_at, self.is_stopping)
 
     def is_alive(self) -> bool:
@@ -133,26 +136,33 @@ class ControlWorker:
     # --- the thread -----------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Run the control loop, and report its end to the main thread even if it fails."""
         try:
-            self._turn_until_finished()
+            self._run_loop()
         except Exception:
             log.exception("control_ended")
         finally:
             self.inbox.close()
             self._on_end()
 
-    def _turn_until_finished(self) -> None:
+    def _run_loop(self) -> None:
+        """Wait for messages or the next timer and handle them, until the node has finished."""
         poll = select.poll()
         poll.register(self.inbox.fileno(), select.POLLIN)
         while self._loop.finish is None:
-            poll.poll(self._loop.pause_s(monotonic()) * 1000)
+            timeout_s = self._loop.pause_s(monotonic())
+            poll.poll(timeout_s * 1000)
             self._loop.turn(self.inbox.drain(), monotonic(), time.time())
+
+            # Publish the new state for the other threads.
             self._view = self._coordinator.view()
             self._turned_at = monotonic()
             self._save(self._coordinator.state)
 
     def log(self, line: Log) -> None:
-        self._log.log(logging.getLevelName(line.level.upper()), line.event, **dict(line.facts))
+        """Write a log line for the control loop, which does no I/O itself."""
+        level = logging.getLevelName(line.level.upper())
+        self._log.log(level, line.event, **dict(line.facts))
 
 
 def _new_id() -> str:

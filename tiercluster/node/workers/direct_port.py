@@ -10,12 +10,12 @@ the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the cli
 The channels for parts (`cluster/large/channels.py`) arrive here, too, and are passed on unread.
 
 The connections are on the poller of the shard's loop. Those with work to do wait in one queue, and
-a turn serves as many as its time slice allows. With keys, *strangers*, which have not authenticated
-yet, have a separate queue, the *lobby*, which gets a fixed share of the time. The limits are in
+a turn serves as many as its time slice allows. With keys, connections that have not authenticated
+yet wait in a separate queue, which gets a fixed share of the time. The limits are in
 `node/access/backpressure.py`.
 
-A connection outlives its client: however that hangs up, the requests that have arrived are carried
-out first. Only `DirectPort._drop` throws them away.
+When a client hangs up, in whatever way, the requests that have already arrived are still carried
+out. Only `DirectPort._drop` discards them.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ from tiercluster.node.store.parts.service import ChannelOffer
 
 from .poller import READ, WRITE, Poller
 
-ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
+ID_BYTES = 8  # the length of a connection's identity; ZeroMQ's routing ids have 5 bytes
 BACKLOG = 512
-ACCEPTS = 16  # connections accepted in one turn
-READS = 8  # of one client in one turn, while a large body arrives; else one
-SENDS = 2  # of one client in one turn
-CHORES_S = 1.0
+ACCEPTS_PER_TURN = 16
+READS_PER_TURN = 8  # for one client while a large body arrives; otherwise there is one read
+SENDS_PER_TURN = 2  # for one client
+CHORES_INTERVAL_S = 1.0
 
 Serve = Callable[[bytes, list[bytes], Credential], None]
 
@@ -71,11 +71,16 @@ log = structlog.get_logger("tiercluster.clients")
 class DirectPort:
     """A plain TCP or TLS port on which clients send requests without going through ZeroMQ.
 
-    ``serve`` is called with a connection's identity, a request's frames, and its sender. Of at most
-    ``limit`` connections, the oldest stranger is disconnected when a new client needs room.
+    ``serve`` is called with a connection's identity, a request's frames, and its sender. At most
+    ``limit`` connections are open; a new client displaces the oldest unauthenticated one.
 
     Attributes:
         on_arriving: Called periodically with a connection's identity while a long request arrives.
+        on_channel: Called for a connection that transfers a part of a large value, with the number
+            of its ticket and its descriptor. The port closes that descriptor afterwards.
+        due: When `turn` must be called next, even if nothing arrives.
+        tls: The TLS context for new connections; None for plain TCP.
+        server_key: The cluster's key pair; None if the node runs without keys.
     """
 
     def __init__(
@@ -90,32 +95,34 @@ class DirectPort:
     ) -> None:
         self.serve = serve
         self.on_arriving: Callable[[bytes], None] = lambda identity: None
-        self._counters = counters
-        self._limit = limit
-        self._places = Counter[int]()  # by application: the connections that have shown a token
-        self._poller = poller
-        self._answers = answers
-        self._clients = ConnectionLimits[TcpClient](self._drop_for, answers, memory)
-        # The queue of connections with work to do, oldest first, each with its ready events.
-        self._line: dict[TcpClient, int] = {}
-        self._unauthenticated = UnauthenticatedConnections[TcpClient]() if keys else None
-        # The queue of unauthenticated connections with work to do. None stands for the listener.
-        self._lobby: dict[TcpClient | None, None] = {}
-        self.time_slice = TimeSlice(monotonic)
-        self._chores_at = 0.0
-        self._listener: socket.socket | None = None
-        self._is_accept_paused = False  # until the next chores
-        self.tls: ssl.SSLContext | None = None  # for new connections
-        # Gets the number of a channel's ticket, and its socket, which is closed here afterwards.
         self.on_channel: Callable[[bytes, int], None] | None = None
-        self._now = 0.0
-        self.due = 0.0  # when the next turn is needed, if nothing arrives
+        self._poller = poller
+        self._counters = counters
+        self._answers = answers
+
+        self._listener: socket.socket | None = None
+        self._is_accept_paused = False  # after an error, until the next call of `_do_chores`
+        self._limit = limit
+        self._clients = ConnectionLimits[TcpClient](self._drop_and_report, answers, memory)
+        self._unauthenticated = UnauthenticatedConnections[TcpClient]() if keys else None
         self._connections: dict[bytes, TcpClient] = {}  # by identity
-        self.numbers = itertools.count(1)  # of its connections
-        self.server_key: KeyPair | None = None  # None: there are no keys
+        self._connection_counts = Counter[int]()  # authenticated connections, by application
+        self.connection_ids = itertools.count(1)
+
+        # The connections with work to do, oldest first, each with its ready events.
+        self._queue: dict[TcpClient, int] = {}
+        # The unauthenticated connections with work to do. The key None stands for the listener.
+        self._unauthenticated_queue: dict[TcpClient | None, None] = {}
+        self.time_slice = TimeSlice(monotonic)
+        self._now = 0.0
+        self._next_chores_at = 0.0
+        self.due = 0.0
+
+        self.tls: ssl.SSLContext | None = None
+        self.server_key: KeyPair | None = None
         self._credentials: Mapping[bytes, Credential] = {}
         self._tokens = Tokens()
-        self._identity = self._fingerprint = b""  # empty: there is no certificate
+        self._certificate_pem = self._fingerprint = b""  # empty without a certificate
         if keys is not None:
             self.use_keys(keys)
 
@@ -128,25 +135,29 @@ class DirectPort:
         tokens, and their connections.
         """
         self._credentials = keys.credentials
-        is_new = keys.server != self.server_key
+        is_new_cluster_key = keys.server != self.server_key
+
         for client in self._clients:
-            before = client.sender
-            after = self._credentials.get(client.key)
-            if is_new or (before and before.role) is not (after and after.role):
+            new_credential = self._credentials.get(client.key)
+            old_role = client.sender.role if client.sender else None
+            new_role = new_credential.role if new_credential else None
+            if is_new_cluster_key or new_role is not old_role:
                 self._drop(client)
             else:
-                client.sender = after
-        if is_new:
+                client.sender = new_credential
+
+        if is_new_cluster_key:
             self.server_key = keys.server
             self._tokens = Tokens()
             self._renew_certificate()
 
     def _renew_certificate(self) -> None:
+        """Create a new TLS certificate. If that fails, clients are no longer offered this port."""
         from .certificate import new_certificate  # noqa: PLC0415 - cryptography is slow to import
 
         try:
-            self._identity, self._fingerprint = new_certificate()
-            self.tls = server_context(self._identity)
+            self._certificate_pem, self._fingerprint = new_certificate()
+            self.tls = server_context(self._certificate_pem)
         except OSError as error:
             self._fingerprint = b""
             effect = "clients use ZeroMQ, which is slower"
@@ -156,12 +167,11 @@ class DirectPort:
         """Issue a ticket for this port to a client authenticated with public key ``key``.
 
         The ticket has the port's number, the fingerprint of its TLS certificate, and an access
-        token.
-
-        Return None if the port has no certificate.
+        token. Return None if the port has no certificate.
         """
-        fingerprint = self._fingerprint
-        return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
+        if not self._fingerprint:
+            return None
+        return Ticket(port, self._fingerprint, self._tokens.issue(key))
 
     def channel_offer(self, port: int) -> ChannelOffer:
         """Return what a client needs to open extra connections that carry parts of large values.
@@ -170,20 +180,28 @@ class DirectPort:
         """
         if self.server_key and not self._fingerprint:
             return ChannelOffer()
-        return ChannelOffer(port, os.urandom(32), self._fingerprint, self._identity)
+        return ChannelOffer(port, os.urandom(32), self._fingerprint, self._certificate_pem)
 
     def admit(self, client: TcpClient, token: bytes) -> tuple[bytes, Credential | None]:
-        """Return a token's public key and its credential, which is None if it is refused."""
+        """Authenticate a new connection by its access token.
+
+        Returns:
+            The public key that the token was issued to, and that key's credential. The credential
+            is None if the token is invalid, or its application has too many connections.
+        """
         key = self._tokens.key_of(token)
         sender = self._credentials.get(key)
-        self._counters["direct_tokens_accepted" if sender else "direct_tokens_refused"] += 1
         if sender is None:
+            self._counters["direct_tokens_refused"] += 1
             return key, None
-        if not may_take(self._places, sender.application, self._limit):
+        self._counters["direct_tokens_accepted"] += 1
+
+        if not may_take(self._connection_counts, sender.application, self._limit):
             self._counters["direct_clients_refused"] += 1
             return key, None
+
         client.application = sender.application
-        self._places[sender.application] += 1
+        self._connection_counts[sender.application] += 1
         return key, sender
 
     # --- connections ------------------------------------------------------------------------------
@@ -219,99 +237,132 @@ class DirectPort:
         Raises:
             OSError: The address cannot be bound.
         """
-        self._listener = _listener(address, port)
+        self._listener = _open_listener(address, port)
         self._watch_listener(READ)
-        return int(self._listener.getsockname()[1])
+        bound_port: int = self._listener.getsockname()[1]
+        return bound_port
 
     # --- turns ----------------------------------------------------------------------------------
 
     def turn(self, ready: Mapping[object, int], now: float) -> None:
-        """Handle new input and due timers."""
-        self._now = now
-        line = self._line
-        for client, events in ready.items():
-            if type(client) is TcpClient:
-                if self._unauthenticated is None or client.is_identified:
-                    line[client] = events
-                elif not client.is_closed:
-                    self._watch(client, may_read=False)
-                    self._lobby[client] = None
-        if line:
-            self.time_slice.renew()
-            for client in tuple(line):
-                self._serve(client, line.pop(client))
-                if not line or not self.time_slice.has_time():
-                    break
-        if self in ready:
-            if self._unauthenticated is None:
-                self._accept(ACCEPTS)
-            else:
-                self._watch_listener(0)
-                self._lobby[None] = None
-        if now >= self._chores_at:
-            self._do_chores(now)
-        due = self._serve_lobby(now) if self._lobby else self._chores_at
-        self.due = 0.0 if line else due
+        """Serve the connections that have work to do, accept new ones, and run periodic chores.
 
-    def _serve_lobby(self, now: float) -> float:
+        Args:
+            ready: The poller's events by source, which include sources other than this port's.
+            now: The monotonic time.
+        """
+        self._now = now
+        queue = self._queue
+        for client, events in ready.items():
+            if type(client) is not TcpClient:
+                continue
+            if self._unauthenticated is None or client.is_identified:
+                queue[client] = events
+            elif not client.is_closed:
+                self._watch(client, may_read=False)
+                self._unauthenticated_queue[client] = None
+
+        # Clients that do not fit into this turn's time slice stay queued for the next turn.
+        if queue:
+            self.time_slice.renew()
+            for client in tuple(queue):
+                self._serve(client, queue.pop(client))
+                if not queue or not self.time_slice.has_time():
+                    break
+
+        if self in ready:  # The poller reports the listening socket as this port.
+            self._on_listener_ready()
+        if now >= self._next_chores_at:
+            self._do_chores(now)
+
+        if self._unauthenticated_queue:
+            next_turn_at = self._serve_unauthenticated(now)
+        else:
+            next_turn_at = self._next_chores_at
+        self.due = 0.0 if queue else next_turn_at
+
+    def _on_listener_ready(self) -> None:
+        """Accept new connections now or, with keys, in the time for unauthenticated clients."""
+        if self._unauthenticated is None:
+            self._accept(ACCEPTS_PER_TURN)
+        else:
+            self._watch_listener(0)
+            self._unauthenticated_queue[None] = None
+
+    def _serve_unauthenticated(self, now: float) -> float:
         """Serve unauthenticated clients while their time budget lasts; return when to continue.
 
-        Queued clients are not polled. The budget is CPU time, so that a busy host does not use it
-        up.
+        Clients are not polled while they are queued. The budget is measured in CPU time, so that
+        other processes on a busy host do not use it up.
         """
-        lobby = self._lobby
+        queue = self._unauthenticated_queue
         unauthenticated = self._unauthenticated
         assert unauthenticated is not None
-        while lobby and now >= unauthenticated.due:
-            client = next(iter(lobby))
-            began = time.thread_time()
-            del lobby[client]
-            if client is None:
+
+        while queue and now >= unauthenticated.due:
+            client = next(iter(queue))
+            cpu_time_before = time.thread_time()
+            del queue[client]
+
+            if client is None:  # None stands for the listening socket.
                 self._watch_listener(READ)
-                self._accept(1)
+                self._accept(max_connections=1)
             elif unauthenticated.may_read(client):
                 self._watch(client, may_read=True)
                 self._serve(client, READ)
                 if client.is_identified:
                     unauthenticated.remove(client)
             else:
-                self._drop_for(client, "unknown")
-            unauthenticated.spend(time.thread_time() - began, now)
-        return min(unauthenticated.due, self._chores_at) if lobby else self._chores_at
+                self._drop_and_report(client, reason="unknown")
+
+            unauthenticated.spend(time.thread_time() - cpu_time_before, now)
+
+        if queue:
+            return min(unauthenticated.due, self._next_chores_at)
+        return self._next_chores_at
 
     def _serve(self, client: TcpClient, events: int) -> None:
+        """Start a client's delayed requests, read its new ones, and send its answers."""
         if client.is_closed:
             return
         if client.is_paused:
             client.resume()
-        if events & client.events & READ and client.may_read():
-            if client.is_new and not self._is_for_us(client):
+
+        is_readable = events & client.events & READ
+        if is_readable and client.may_read():
+            if client.is_new and not self._route_new_connection(client):
                 return
             client.read()
+
         self._flush(client)
 
-    def _is_for_us(self, client: TcpClient) -> bool:
-        """Return whether a new connection carries requests, judging by its first bytes.
+    def _route_new_connection(self, client: TcpClient) -> bool:
+        """Peek at a new connection's first bytes, and return whether to read requests from it.
 
-        One that carries a part of a large value is passed to `on_channel` instead.
+        Return False if nothing has arrived yet, or if the connection is a channel that transfers a
+        part of a large value. A channel is handed over to `on_channel`.
         """
         assert self.on_channel is not None
         try:
-            first = client.socket.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
-            if first.startswith(MAGIC):
-                client.socket.recv(PREAMBLE_BYTES)
+            preamble = client.socket.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
+            is_channel = preamble.startswith(MAGIC)
+            if is_channel:
+                client.socket.recv(PREAMBLE_BYTES)  # Consume the bytes that were only peeked at.
         except BlockingIOError:
             return False
-        except OSError:
-            first = b""
+        except OSError:  # The ordinary read will deal with the broken socket.
+            is_channel = False
+
         client.is_new = False
-        if first.startswith(MAGIC):
-            self.on_channel(first.removeprefix(MAGIC), client.socket.fileno())
+        if is_channel:
+            ticket_number = preamble.removeprefix(MAGIC)
+            self.on_channel(ticket_number, client.socket.fileno())
             self._drop(client)
         return not client.is_closed
 
     def _do_chores(self, now: float) -> None:
-        self._chores_at = now + CHORES_S
+        """Disconnect clients that are too slow, and accept connections again after an error."""
+        self._next_chores_at = now + CHORES_INTERVAL_S
         self._clients.drop_slow(now)
         if self._is_accept_paused:
             self._is_accept_paused = False
@@ -320,14 +371,16 @@ class DirectPort:
     # --- connections ----------------------------------------------------------------------------
 
     def _watch_listener(self, events: int) -> None:
+        """Poll the listening socket for these events; 0 stops polling it."""
         if self._listener is not None:
             self._poller.watch(self._listener.fileno(), events, self)
 
-    def _accept(self, most: int) -> None:
+    def _accept(self, max_connections: int) -> None:
+        """Accept waiting connections, and close at once those for which there is no room."""
         assert self._listener is not None
-        for _ in range(most):
+        for _ in range(max_connections):
             try:
-                connection, where = self._listener.accept()
+                connection, peer_address = self._listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:  # most likely out of file descriptors
@@ -335,32 +388,38 @@ class DirectPort:
                 self._watch_listener(0)
                 self._is_accept_paused = True
                 return
+
             self._make_room()
             if len(self._clients) >= self._limit:
                 self._counters["direct_clients_refused"] += 1
                 connection.close()
                 continue
+
             connection.setblocking(False)  # noqa: FBT003 - positional only
-            self._open(connection, join(*where[:2]))
+            host, port = peer_address[:2]
+            self._add_client(connection, join(host, port))
 
     def _make_room(self) -> None:
+        """Drop the oldest unauthenticated connection, if a new one would exceed a limit."""
         unauthenticated = self._unauthenticated
-        oldest = unauthenticated.oldest if unauthenticated is not None else None
-        if (
-            unauthenticated
-            and oldest
-            and (unauthenticated.is_full or len(self._clients) >= self._limit)
-        ):
-            self._drop_for(oldest, "unknown")
+        if not unauthenticated:
+            return
 
-    def _open(self, connection: socket.socket, address: str) -> None:
+        oldest = unauthenticated.oldest
+        is_at_limit = unauthenticated.is_full or len(self._clients) >= self._limit
+        if oldest and is_at_limit:
+            self._drop_and_report(oldest, reason="unknown")
+
+    def _add_client(self, connection: socket.socket, address: str) -> None:
+        """Set up a connection that was just accepted, and start polling it."""
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             client = TcpClient(self, connection, address, self._now)
-        except OSError:  # it has hung up already
+        except OSError:  # The client has hung up already.
             connection.close()
             return
+
         self._connections[client.identity] = client
         self._clients.add(client)
         if self._unauthenticated is not None:
@@ -374,28 +433,39 @@ class DirectPort:
         client.send(self._now)
         if client.is_idle():
             return
-        has_room = not client.output.is_full
+
+        has_output_room = not client.output.is_full
         if client.stream.is_over and client.wants_input:
             client.eof_received()
         if client.is_finished and not client.unsent_bytes:
             self._drop(client)
             return
-        if client.is_paused and has_room and not client.unsent:
-            self._line.setdefault(client, 0)
+
+        if client.is_paused and has_output_room and not client.unsent:
+            # No socket event will announce the delayed requests, so queue them for the next turn.
+            self._queue.setdefault(client, 0)
             self.due = 0.0
+
         self._watch(client, client.may_read())
         self._clients.count_memory(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:
-        wanted = (READ if may_read else 0) | (WRITE if client.unsent_bytes else 0)
-        if wanted != client.events:
-            client.events = wanted
-            self._poller.watch(client.socket.fileno(), wanted, client)
+        """Poll a client for reading if ``may_read``, and for writing if it has unsent answers."""
+        events = READ if may_read else 0
+        if client.unsent_bytes:
+            events |= WRITE
 
-    def _drop_for(self, client: TcpClient, reason: str) -> None:
+        if events != client.events:
+            client.events = events
+            self._poller.watch(client.socket.fileno(), events, client)
+
+    def _drop_and_report(self, client: TcpClient, reason: str) -> None:
+        """Disconnect a client that has exceeded a limit, and record why."""
         self._counters["direct_clients_dropped"] += 1
         self._counters[f"direct_clients_dropped_{reason}"] += 1
-        if self._unauthenticated is None or client.is_identified:  # strangers are only counted
+
+        # Anybody can open an unauthenticated connection, so those are counted but not logged.
+        if self._unauthenticated is None or client.is_identified:
             log.warning(
                 "direct_client_dropped",
                 address=client.address,
@@ -410,17 +480,21 @@ class DirectPort:
             return
         client.is_closed = True
         client.connection_lost()
+
         del self._connections[client.identity]
-        if client.key and client.sender is not None:
-            self._places[client.application] -= 1
+        was_admitted_by_token = client.key and client.sender is not None
+        if was_admitted_by_token:
+            self._connection_counts[client.application] -= 1
         self._clients.remove(client)
         if self._unauthenticated is not None:
             self._unauthenticated.remove(client)
-            self._lobby.pop(client, None)
-        self._poller.watch(client.socket.fileno(), 0, None)
+            self._unauthenticated_queue.pop(client, None)
+
+        self._poller.watch(client.socket.fileno(), events=0, data=None)
         client.socket.close()
 
     def close(self) -> None:
+        """Disconnect all clients, and stop listening."""
         for client in self._clients:
             self._drop(client)
         self._watch_listener(0)
@@ -450,22 +524,26 @@ class TcpClient(Connection):
         self, port: DirectPort, connection: socket.socket, address: str, now: float
     ) -> None:
         super().__init__(now)
+        self._port = port
         self.socket = connection
         self.stream = TcpStream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
-        self.events = READ
-        self.is_new = port.on_channel is not None
-        self.is_broken = self.is_closed = False
-        self.identity = next(port.numbers).to_bytes(ID_BYTES, "big")
-        self._port = port
-        self._report_at = 0.0  # 0: no request is incomplete
-        self._token = self.key = b""
+        self.identity = next(port.connection_ids).to_bytes(ID_BYTES, "big")
+
+        self.key = b""  # the client's public key, once its access token has arrived
+        self._token = b""  # as much of that token as has arrived
         self.sender = None if port.server_key else ANYBODY
-        self._body: Body | None = None  # the buffer into which a large body is read directly
+
         self._reader = FrameReader()
-        self._waiting: deque[list[bytes]] = deque()  # requests that have been read
-        self.is_serving = self.is_finished = self.is_paused = False
+        self._body: Body | None = None  # the buffer into which a large body is read directly
+        self._requests: deque[list[bytes]] = deque()  # received, but not started yet
+        self._next_report_at: float | None = None  # set while a request is partly received
+
+        self.events = READ
         self.wants_input = True
+        self.is_new = port.on_channel is not None
+        self.is_serving = self.is_paused = False
+        self.is_finished = self.is_broken = self.is_closed = False
 
     def is_idle(self) -> bool:
         """Return whether nothing is buffered for the client, and its socket awaits input."""
@@ -482,95 +560,120 @@ class TcpClient(Connection):
     def read(self) -> None:
         """Read what has arrived on the socket, and start the requests that it completes."""
         stream = self.stream
-        is_cheap = type(stream) is TcpStream or self.is_identified
-        for _ in range(READS):
+        # Limit the time that a TLS client can take before it has authenticated.
+        may_read_fully = type(stream) is TcpStream or self.is_identified
+        max_bytes = READ_BYTES if may_read_fully else UNAUTHENTICATED_READ_BYTES
+
+        for _ in range(READS_PER_TURN):
             try:
-                most = READ_BYTES if is_cheap else UNAUTHENTICATED_READ_BYTES
-                data = stream.receive(self._body, most=most)
+                data = stream.receive(self._body, most=max_bytes)
             except BlockingIOError:
                 break
             except OSError:
                 stream.is_over = True
-                self._break()
+                self._shut_down()
                 break
+
             if data or self._body is not None:
                 self._data_received(data)
+
+            # Read again in this turn only while a large body is arriving.
             if self._body is None or not self.wants_input or stream.is_over:
                 break
 
     def send(self, now: float) -> None:
-        """Send the next chunk of the output."""
-        for _ in range(SENDS):
+        """Send some of the buffered answers. If the socket has failed, discard them instead."""
+        for _ in range(SENDS_PER_TURN):
             output = self.unsent or self.output.take()
             if not output:
                 break
+
             try:
-                count = len(output) if self.is_broken else self.stream.send(output)
+                sent_bytes = len(output) if self.is_broken else self.stream.send(output)
             except OSError:
-                count = len(output)
-                self._break()
-            self.sent(output, count, now)
+                sent_bytes = len(output)
+                self._shut_down()
+            self.sent(output, sent_bytes, now)
+
+            # Stop if the socket is full, or if nothing is left to send.
             if self.unsent or not self.output.size_bytes:
                 break
 
-    def _break(self) -> None:
+    def _shut_down(self) -> None:
         """Shut down a failed socket. Input that the kernel has received can still be read."""
         self.is_broken = True
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
 
     def _data_received(self, data: bytes) -> None:
+        """Parse received bytes into requests, and start as many of them as possible."""
         if self.sender is None:
             data = self._read_token(data)
+
         reader = self._reader
         try:
-            self._waiting += reader.feed(data)
-        except WireError:  # not one of our clients
+            self._requests += reader.feed(data)
+        except WireError:  # The peer does not speak our protocol.
             self.is_finished = True
         self._body = reader.body
         self.resume()
-        if self.is_paused:  # an upper bound; `resume` counts exactly once no request waits
+
+        if self.is_paused:
+            # This is an upper bound. `resume` sets the exact size once no request is waiting.
             self.held_bytes += len(data) + reader.held_bytes
-        elif self.held_bytes:
+        elif self.held_bytes:  # A request is only partly received.
             self._report_arrival(monotonic())
         else:
-            self._report_at = 0.0
+            self._next_report_at = None
 
     def _report_arrival(self, now: float) -> None:
-        if now < self._report_at:
+        """Call the port's `on_arriving` every RECEIVING_S while a long request is arriving."""
+        if self._next_report_at is None:  # The request has only just begun.
+            self._next_report_at = now + RECEIVING_S
             return
-        if self._report_at:
-            self.is_serving = True
-            self._port.on_arriving(self.identity)
-            self.is_serving = False
-        self._report_at = now + RECEIVING_S
+        if now < self._next_report_at:
+            return
+
+        self.is_serving = True  # Buffer the callback's reply, instead of sending it mid-read.
+        self._port.on_arriving(self.identity)
+        self.is_serving = False
+        self._next_report_at = now + RECEIVING_S
 
     def _read_token(self, data: bytes) -> bytes:
-        """Read the connection's access token, and return the bytes after it once it is accepted."""
+        """Collect and check the access token with which a connection begins.
+
+        Return the bytes that follow the token, or no bytes if it is incomplete or refused.
+        """
         self._token += data
         if len(self._token) < TOKEN_BYTES:
             return b""
-        data, self._token = self._token, b""
-        self.key, self.sender = self._port.admit(self, data[:TOKEN_BYTES])
+
+        token = self._token[:TOKEN_BYTES]
+        remainder = self._token[TOKEN_BYTES:]
+        self._token = b""
+
+        self.key, self.sender = self._port.admit(self, token)
         self.is_identified = self.sender is not None
-        self.is_finished = self.sender is None
-        return data[TOKEN_BYTES:] if self.is_identified else b""
+        self.is_finished = not self.is_identified
+        return remainder if self.is_identified else b""
 
     def eof_received(self) -> None:
+        """Stop reading, and have the connection closed once its answers are sent."""
         self.wants_input = False
         self.is_finished = True
 
     def resume(self) -> None:
-        """Start as many waiting requests as possible."""
-        waiting = self._waiting
+        """Start the received requests, until the output is full or the port's time is used up."""
+        requests = self._requests
         self.is_serving = True
-        while waiting and self.sender is not None and not self.output.is_full:
-            self._port.serve(self.identity, waiting.popleft(), self.sender)
+        while requests and self.sender is not None and not self.output.is_full:
+            self._port.serve(self.identity, requests.popleft(), self.sender)
             self.is_identified = True
-            if waiting and not self._port.time_slice.has_time():
+            if requests and not self._port.time_slice.has_time():
                 break
         self.is_serving = False
-        if waiting:
+
+        if requests:  # Read no more until the remaining requests have started.
             self.is_paused = True
             self.wants_input = False
         else:
@@ -579,18 +682,24 @@ class TcpClient(Connection):
             self.held_bytes = self._reader.held_bytes
 
     def connection_lost(self) -> None:
-        self._waiting.clear()
+        """Discard all buffered input."""
+        self._requests.clear()
         self._reader = FrameReader()
         self._body = None
         self.held_bytes = 0
 
 
-def _listener(address: str, port: int | None) -> socket.socket:
-    family, where = resolve(address)
+def _open_listener(address: str, port: int | None) -> socket.socket:
+    """Return a non-blocking socket that listens on HOST:PORT, or on ``port`` of that host."""
+    family, socket_address = resolve(address)
+    if port is not None:
+        host, _, *ipv6_fields = socket_address
+        socket_address = (host, port, *ipv6_fields)
+
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(where if port is None else (where[0], port, *where[2:]))
+        listener.bind(socket_address)
         listener.listen(BACKLOG)
         listener.setblocking(False)  # noqa: FBT003 - positional only
     except OSError:

@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from tiercluster.common.addresses import join, split
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.etcd import EtcdError, b64, range_end
 
-CALL_S = 0.8  # timeout for each read, and for a complete response
+CALL_TIMEOUT_S = 0.8  # timeout for each read, and for a complete response
 MAX_ANSWER_BYTES = 64 * 2**20
 CHUNK_BYTES = 65536
 MAX_REASON_CHARS = 200
@@ -40,12 +41,22 @@ class EtcdLocation:
 
     @classmethod
     def parse(cls, text: str) -> EtcdLocation:
-        """Parse ``etcd://HOST:2379,HOST:2379/NAME``; ValueError says what is wrong."""
+        """Parse ``etcd://HOST:2379,HOST:2379/NAME``, and raise `ValueError` if it is malformed."""
         hosts, _, name = text.removeprefix(SCHEME).partition("/")
-        is_name = name.isprintable() and " " not in name and 0 < len(name.encode()) < MAX_NAME_BYTES
-        if not text.startswith(SCHEME) or not hosts or not is_name or name.endswith("/"):
+        is_valid_name = (
+            name.isprintable()
+            and " " not in name
+            and 0 < len(name.encode()) < MAX_NAME_BYTES
+            and not name.endswith("/")
+        )
+        if not text.startswith(SCHEME) or not hosts or not is_valid_name:
             raise ValueError(f"{text!r} is not a map location: expected {SCHEME}HOST:{PORT}/NAME")
-        return cls(tuple(join(*split(host, PORT)) for host in hosts.split(",")), name)
+
+        endpoints = []
+        for address in hosts.split(","):
+            host, port = split(address, PORT)
+            endpoints.append(join(host, port))
+        return cls(tuple(endpoints), name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +80,26 @@ def load_secrets(directory: Path | None) -> EtcdSecrets:
     """
     if directory is None:
         return EtcdSecrets()
-    if not any((directory / name).exists() for name in (AUTHORITY, USER)):
+
+    has_authority = (directory / AUTHORITY).exists()
+    has_login = (directory / USER).exists()
+    if not has_authority and not has_login:
         raise ValueError(f"{directory} has neither {AUTHORITY}, for TLS, nor {USER} and {PASSWORD}")
-    user = _text(directory / USER) if (directory / USER).exists() else ""
-    password = _text(directory / PASSWORD) if user else ""
-    return EtcdSecrets(user, password, _tls(directory))
+
+    user = password = ""
+    if has_login:
+        user = _read_secret(directory / USER)
+        password = _read_secret(directory / PASSWORD)
+    return EtcdSecrets(user, password, tls=_load_tls_context(directory))
 
 
-def _tls(directory: Path) -> ssl.SSLContext | None:
+def _load_tls_context(directory: Path) -> ssl.SSLContext | None:
+    """Build a TLS context from the files in a directory; None if it has no CA certificate."""
     authority = directory / AUTHORITY
     certificate = directory / CERTIFICATE
     if not authority.exists():
         return None
+
     try:
         context = ssl.create_default_context(cafile=authority)
         if certificate.exists():
@@ -92,12 +111,14 @@ def _tls(directory: Path) -> ssl.SSLContext | None:
     return context
 
 
-def _text(file: Path) -> str:
+def _read_secret(file: Path) -> str:
+    """Return a user name or password from a file, and raise `ValueError` if it is unusable."""
     try:
         with file.open("rb") as stream:
             text = stream.read(MAX_SECRET_BYTES + 1).decode().rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"cannot read {file}: {error}") from None
+
     if not 0 < len(text) <= MAX_SECRET_BYTES:
         raise ValueError(f"{file} must contain a line of 1 to {MAX_SECRET_BYTES} characters")
     return text
@@ -106,28 +127,30 @@ def _text(file: Path) -> str:
 class EtcdClient:
     """An HTTP client for etcd that uses one member, and moves to the next after a failure.
 
-    Only one thread may use it. Every call ends within a few times CALL_S. The directory ``secrets``
-    is read again for every connection, so that renewed files are used.
+    Only one thread may use it. Every call ends within a few times CALL_TIMEOUT_S. The directory
+    ``secrets`` is read again for every connection, so that renewed files are used.
     """
 
     def __init__(self, location: EtcdLocation, secrets: Path | None = None) -> None:
         self._location = location
-        self._secrets = secrets
+        self._secrets_directory = secrets
         self._failures = 0
         self._token = ""
-        self._problems: dict[str, str] = {}  # since the last success, by member
+        self._last_errors: dict[str, str] = {}  # since the last success, by member
         self._connection: HTTPConnection | None = None
         self.watch: socket.socket | None = None  # readable once something has changed
 
     @property
     def endpoint(self) -> str:
-        return self._location.endpoints[self._failures % len(self._location.endpoints)]
+        """The address of the etcd member in use. Each failure moves on to the next member."""
+        endpoints = self._location.endpoints
+        return endpoints[self._failures % len(endpoints)]
 
     def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Send a request and return the response. After an EtcdError its outcome is unknown."""
-        with self._failing_over():
-            answer = self._request(self._logged_in(), path, body)
-            self._problems.clear()
+        with self._fail_over_on_error():
+            answer = self._request(self._ensure_logged_in(), path, body)
+            self._last_errors.clear()
             return answer
 
     def check(self) -> None:
@@ -139,17 +162,23 @@ class EtcdClient:
         self.call("/v3/kv/range", {"key": b64(f"{self._location.name}/state"), "count_only": True})
 
     @contextmanager
-    def _failing_over(self) -> Iterator[None]:
-        """On an error, switch to the next member and raise with each member's last error."""
+    def _fail_over_on_error(self) -> Iterator[None]:
+        """On an error in the block, switch to the next etcd member and raise `EtcdError`.
+
+        The message lists the last error of each member that has failed since the last success.
+        """
         try:
             yield
         except (OSError, HTTPException, ValueError, LookupError) as error:
-            why = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            self._problems[self.endpoint] = why
+            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+            self._last_errors[self.endpoint] = reason
             self.close()
-            self._failures += 1
-            text = "; ".join(f"{where}: {why}" for where, why in self._problems.items())
-            raise EtcdError(f"etcd cannot be used: {text}") from error
+            self._failures += 1  # This selects the next endpoint.
+
+            summary = "; ".join(
+                f"{endpoint}: {message}" for endpoint, message in self._last_errors.items()
+            )
+            raise EtcdError(f"etcd cannot be used: {summary}") from error
 
     def close(self) -> None:
         """Close all connections; the next call reconnects."""
@@ -165,10 +194,10 @@ class EtcdClient:
 
         If no watch is open, this opens one and returns True.
         """
-        with self._failing_over():
+        with self._fail_over_on_error():
             if self.watch is not None:
-                return self._has_fired(self.watch)
-            self._logged_in()  # the watch needs the token
+                return self._drain_watch(self.watch)
+            self._ensure_logged_in()  # the watch needs the token
             self.watch = self._open_watch()
             return True
 
@@ -179,50 +208,58 @@ class EtcdClient:
             self.watch = None
 
     def _open_watch(self) -> socket.socket:
+        """Ask etcd to watch the tier map's keys; return the socket on which it reports changes."""
         connection = self._connect()
         try:
-            name = f"{self._location.name}/"
-            body = {"create_request": {"key": b64(name), "range_end": b64(range_end(name))}}
+            prefix = f"{self._location.name}/"
+            body = {"create_request": {"key": b64(prefix), "range_end": b64(range_end(prefix))}}
             connection.request("POST", "/v3/watch", json.dumps(body), self._headers())
             watch: socket.socket = connection.sock
             connection.getresponse()
         except BaseException:
             connection.close()
             raise
+
         watch.setblocking(False)  # noqa: FBT003 - positional only
         return watch
 
-    def _has_fired(self, watch: socket.socket) -> bool:
-        """Return whether etcd has sent change notifications on the watch's socket.
+    def _drain_watch(self, watch: socket.socket) -> bool:
+        """Empty the watch's socket, and return whether etcd had sent any change notifications.
 
         Their content is discarded, because the caller fetches the changes with a separate request.
         """
-        has_fired = False
+        has_notifications = False
         try:
             while watch.recv(CHUNK_BYTES):
-                has_fired = True
-        except (BlockingIOError, ssl.SSLWantReadError):
-            return has_fired
+                has_notifications = True
+        except (BlockingIOError, ssl.SSLWantReadError):  # Nothing more has arrived.
+            return has_notifications
+
+        # An empty read means that etcd has closed the connection.
         raise ConnectionError("the watch has ended")
 
     # --- one request ----------------------------------------------------------------------------
 
     def _connect(self) -> HTTPConnection:
+        """Create a connection to the current etcd member, with TLS if there is a CA certificate."""
         host, port = split(self.endpoint)
-        tls = load_secrets(self._secrets).tls
+        tls = load_secrets(self._secrets_directory).tls
         if tls is None:
-            return HTTPConnection(host, port, timeout=CALL_S)
-        return HTTPSConnection(host, port, timeout=CALL_S, context=tls)
+            return HTTPConnection(host, port, timeout=CALL_TIMEOUT_S)
+        return HTTPSConnection(host, port, timeout=CALL_TIMEOUT_S, context=tls)
 
-    def _logged_in(self) -> HTTPConnection:
-        if self._connection is None:
-            secrets = load_secrets(self._secrets)
-            self._connection = self._connect()
-            self._token = ""
-            if secrets.user:
-                who = {"name": secrets.user, "password": secrets.password}
-                answer = self._request(self._connection, "/v3/auth/authenticate", who)
-                self._token = str(answer["token"])
+    def _ensure_logged_in(self) -> HTTPConnection:
+        """Return the connection to etcd, after connecting and logging in if there is none yet."""
+        if self._connection is not None:
+            return self._connection
+
+        secrets = load_secrets(self._secrets_directory)
+        self._connection = self._connect()
+        self._token = ""
+        if secrets.user:
+            login = {"name": secrets.user, "password": secrets.password}
+            answer = self._request(self._connection, "/v3/auth/authenticate", login)
+            self._token = str(answer["token"])
         return self._connection
 
     def _headers(self) -> dict[str, str]:
@@ -231,27 +268,34 @@ class EtcdClient:
     def _request(
         self, connection: HTTPConnection, path: str, body: dict[str, Any]
     ) -> dict[str, Any]:
-        until = monotonic() + CALL_S
+        """Post a JSON request to etcd, and return the decoded response.
+
+        Raises:
+            ValueError: The response is an error, or is malformed, too large or too slow.
+        """
+        deadline = monotonic() + CALL_TIMEOUT_S
         connection.request("POST", path, json.dumps(body), self._headers())
         response = connection.getresponse()
-        chunks: list[bytes] = []
-        size = 0
+
+        content = bytearray()
         while chunk := response.read1(CHUNK_BYTES):
-            chunks.append(chunk)
-            size += len(chunk)
-            if size > MAX_ANSWER_BYTES or monotonic() > until:
-                raise ValueError(f"no complete answer within {CALL_S} s, after {size} bytes")
+            content += chunk
+            if len(content) > MAX_ANSWER_BYTES or monotonic() > deadline:
+                raise ValueError(
+                    f"no complete answer within {CALL_TIMEOUT_S} s, after {len(content)} bytes"
+                )
         response.read()  # read1 does not close a response that has a Content-Length
-        raw = b"".join(chunks)
-        if response.status != 200:
-            raise ValueError(_reason(raw) or f"HTTP status {response.status}")
-        answer = json.loads(raw)
+
+        if response.status != HTTPStatus.OK:
+            raise ValueError(_extract_error(bytes(content)) or f"HTTP status {response.status}")
+
+        answer = json.loads(content)
         if not isinstance(answer, dict):
             raise ValueError("not an etcd response")
         return answer
 
 
-def _reason(raw: bytes) -> str:
+def _extract_error(raw: bytes) -> str:
     """Extract the error message from a failed response's body, which may not come from etcd."""
     text = raw.decode(errors="replace")
     try:

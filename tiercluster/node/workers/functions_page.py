@@ -32,31 +32,35 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
     The document contains no cache keys and no arguments.
     """
 
-    def carry_out(step: Step) -> None:
+    def run_step(step: Step) -> None:
         assert isinstance(step, Operation)
         pool.call(step, TIMEOUT_S)
 
     store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
-    api = Api(
-        make_options(
-            store=store,
-            namespace="",
-            default_ttl=None,
-            serializer="bytes",
-            timeout=TIMEOUT_S,
-            on_error="raise",
-        ),
-        Space(b""),
-        Swallowed(),
-    )
-    listing = Listing(api, everywhere=True).limited_stats(MAX_ENTRIES)
+    query = Listing(_make_api(store), everywhere=True).limited_stats(MAX_ENTRIES)
     try:
         with closing(store.connect()) as pool:
-            found, is_partial = run(with_deadline(monotonic() + TIMEOUT_S, listing), carry_out)
+            deadline = monotonic() + TIMEOUT_S
+            all_stats, is_partial = run(with_deadline(deadline, query), run_step)
     except (TierclusterError, OSError, zmq.ZMQError):
         return None
-    names = short_names(stats.name for stats in found)
-    shown = [asdict(stats) | {"label": names[stats.name]} for stats in found[:MAX_FUNCTIONS]]
-    return json.dumps(
-        {"functions": shown, "partial": is_partial or len(found) > len(shown)}
-    ).encode()
+
+    labels = short_names(stats.name for stats in all_stats)
+    functions = [
+        asdict(stats) | {"label": labels[stats.name]} for stats in all_stats[:MAX_FUNCTIONS]
+    ]
+    is_truncated = len(all_stats) > len(functions)
+    return json.dumps({"functions": functions, "partial": is_partial or is_truncated}).encode()
+
+
+def _make_api(store: ClusterStore) -> Api:
+    """Return a client API without a namespace, which reads raw bytes and raises on errors."""
+    options = make_options(
+        store=store,
+        namespace="",
+        default_ttl=None,
+        serializer="bytes",
+        timeout=TIMEOUT_S,
+        on_error="raise",
+    )
+    return Api(options, Space(b""), Swallowed())

@@ -58,11 +58,11 @@ from tiercluster.tiermap import NodeState, TierMap
 GetView = Callable[[], NodeView]
 METRICS = CONTENT_TYPE_LATEST
 TEXT = "text/plain; charset=utf-8"
-Response = tuple[int, bytes, str]  # status, body and its type
+JSON = "application/json"
 REQUEST_TIMEOUT_S = 5.0  # for a whole request to arrive, and for its answer to be read
 MAX_HEAD_BYTES = 32 * 1024
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
-MAX_PATH = 1024
+MAX_PATH_CHARS = 1024
 MAX_CONNECTIONS = 64
 REFUSED = "http_clients_refused"
 # The page loads its own files and asks its own node, and nothing else.
@@ -78,6 +78,14 @@ HEADERS = {
 log = structlog.get_logger("tiercluster.http")
 
 
+class Response(NamedTuple):
+    """The answer to an HTTP request."""
+
+    status: int
+    body: bytes
+    content_type: str
+
+
 class HttpPort(ThreadingHTTPServer):
     """An HTTP server that runs in its own threads until it is stopped.
 
@@ -86,7 +94,7 @@ class HttpPort(ThreadingHTTPServer):
     Args:
         address: Where to listen, as HOST:PORT.
         handler: Returns the request handler's class, given the port's counters.
-        tidy: Called with the monotonic time several times a second, for housekeeping.
+        housekeeping: Called with the monotonic time several times a second, for housekeeping.
 
     Raises:
         OSError: The address cannot be bound.
@@ -99,13 +107,14 @@ class HttpPort(ThreadingHTTPServer):
         self,
         address: str,
         handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
-        tidy: Callable[[float], None] = lambda now: None,
+        housekeeping: Callable[[float], None] = lambda now: None,
     ) -> None:
-        self._tidy = tidy
-        self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
+        self._housekeeping = housekeeping
+        self._free_connections = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._counters = Counter({REFUSED: 0})
-        self.address_family, where = resolve(address)
-        super().__init__(where, handler(self._counters))
+
+        self.address_family, socket_address = resolve(address)
+        super().__init__(socket_address, handler(self._counters))
         self._thread = threading.Thread(
             target=self.serve_forever, kwargs={"poll_interval": 0.2}, daemon=True
         )
@@ -123,10 +132,11 @@ class HttpPort(ThreadingHTTPServer):
         self.server_close()
 
     def service_actions(self) -> None:
-        self._tidy(monotonic())
+        self._housekeeping(monotonic())
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._places.acquire(blocking=False):
+        """Start a thread for a new connection, or close the connection if too many are open."""
+        if self._free_connections.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self._counters[REFUSED] += 1
@@ -136,7 +146,7 @@ class HttpPort(ThreadingHTTPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._places.release()
+            self._free_connections.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Log a handler's exception in one line, unless it only means that the client is gone."""
@@ -160,17 +170,20 @@ class HttpServer(HttpPort):
         is_alive: Callable[[], bool] = lambda: True,
         shows_names: bool = False,
     ) -> None:
-        self._page = page = StatusPage(view, MemberReports(view().node, keys))
+        page = StatusPage(view, MemberReports(view().node, keys))
+        self._page = page
         self._shows_names = shows_names
         if keys is not None:
             self.use_keys(keys)
+
         super().__init__(
             address,
-            lambda counters: make_handler(view, page, counters, is_alive),
-            page.close_if_idle,
+            handler=lambda counters: make_handler(view, page, counters, is_alive),
+            housekeeping=page.close_if_idle,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:
+        """Apply reloaded security keys, whose restrictions decide whether names are hidden."""
         self._page.hides_names = bool(keys.restrictions) and not self._shows_names
         self._page.use_keys(keys)
 
@@ -186,36 +199,113 @@ def make_handler(
     is_alive: Callable[[], bool] = lambda: True,
 ) -> type[BaseHTTPRequestHandler]:
     """Return the request handler's class for a member's HTTP port."""
-    scraping = threading.Lock()  # each thread that computes takes time from the shard's
+    # Rendering metrics takes CPU time from the thread that serves requests, so do one at a time.
+    metrics_lock = threading.Lock()
+
+    def render_metrics(query: str) -> bytes:
+        with metrics_lock:
+            node_view = view()
+            if page.hides_names:
+                node_view = _without_names(node_view)
+            with_member_states = query != OWN_ONLY
+            return metrics_text(node_view, counters, with_member_states)
 
     def respond(path: str, query: str) -> Response:
         match path:
             case "/metrics":
-                with scraping:
-                    shown = _without_names(view()) if page.hides_names else view()
-                    return 200, metrics_text(shown, counters, query != OWN_ONLY), METRICS
+                return Response(200, render_metrics(query), METRICS)
             case "/healthz":
-                return *liveness(is_alive()), TEXT
+                status, body = liveness(is_alive())
+                return Response(status, body, TEXT)
             case "/readyz":
-                return *readiness(view()), TEXT
+                status, body = readiness(view())
+                return Response(status, body, TEXT)
             case "/cluster.json":
-                return 200, page.document(since_version(query)), "application/json"
+                return Response(200, page.document(since_version(query)), JSON)
             case "/usage.json":
-                return 200, page.usage(), "application/json"
+                return Response(200, page.usage(), JSON)
             case "/functions.json":
-                return 200, page.functions(), "application/json"
+                return Response(200, page.functions(), JSON)
             case _ if path in page.files:
-                return 200, page.files[path].body, page.files[path].kind
+                file = page.files[path]
+                return Response(200, file.body, file.kind)
             case _:
-                return 404, b"try /, /metrics, /healthz or /readyz\n", TEXT
+                return Response(404, b"try /, /metrics, /healthz or /readyz\n", TEXT)
 
     return handler_of(respond, counters)
 
 
 def _without_names(view: NodeView) -> NodeView:
+    """Return a node's view without the names of namespaces in its usage statistics."""
     if view.stats is None or view.stats.usage is None:
         return view
     return replace(view, stats=replace(view.stats, usage=view.stats.usage.without_names()))
+
+
+class _BoundedRequestHandler(BaseHTTPRequestHandler):
+    """An HTTP request handler that refuses requests whose headers are too slow or too large."""
+
+    server_version = "tiercluster"
+    sys_version = ""
+    refusal_counters: Counter[str]
+
+    def handle(self) -> None:
+        """Read the request's headers within limits of time and size, and only then parse them."""
+        try:
+            head = self._read_head()
+        except TimeoutError:
+            self._refuse(b"408 Request Timeout")
+            return
+        if len(head) > MAX_HEAD_BYTES:
+            self._refuse(b"431 Request Header Fields Too Large")
+            return
+
+        # Let the base class parse the bytes that were read, instead of reading the socket.
+        self.rfile.close()
+        self.rfile = io.BytesIO(head)
+        self.connection.settimeout(REQUEST_TIMEOUT_S)
+        super().handle()
+
+    def _read_head(self) -> bytearray:
+        """Read the request line and the headers, but stop once they exceed MAX_HEAD_BYTES.
+
+        Raises:
+            TimeoutError: They did not arrive within REQUEST_TIMEOUT_S.
+        """
+        head = bytearray()
+        deadline = monotonic() + REQUEST_TIMEOUT_S
+        while len(head) <= MAX_HEAD_BYTES:
+            remaining_s = deadline - monotonic()
+            if remaining_s <= 0:
+                raise TimeoutError
+            self.connection.settimeout(remaining_s)
+
+            data = self.rfile.read1(2 * MAX_HEAD_BYTES)
+            if not data:
+                break
+            head += data
+
+            # The blank line that ends the headers may begin up to two bytes before this read.
+            tail = head[-(len(data) + 2) :]
+            if _END_OF_HEAD.search(tail):
+                break
+        return head
+
+    def _refuse(self, status: bytes) -> None:
+        self.refusal_counters[REFUSED] += 1
+        self.wfile.write(b"HTTP/1.0 %b\r\nContent-Length: 0\r\n\r\n" % status)
+
+    def _send(self, response: Response) -> None:
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.body)))
+        for name, value in HEADERS.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(response.body)
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Log nothing: scrapes are not worth a line each."""
 
 
 def handler_of(
@@ -223,71 +313,28 @@ def handler_of(
 ) -> type[BaseHTTPRequestHandler]:
     """Return a request handler's class that answers each GET with ``respond(path, query)``."""
 
-    class Handler(BaseHTTPRequestHandler):
+    class Handler(_BoundedRequestHandler):
         timeout = REQUEST_TIMEOUT_S
-        server_version = "tiercluster"
-        sys_version = ""
-
-        def handle(self) -> None:
-            """Read the request's headers within limits of time and size, and only then parse it."""
-            try:
-                head = self._read_head()
-            except TimeoutError:
-                self._refuse(b"408 Request Timeout")
-                return
-            if len(head) > MAX_HEAD_BYTES:
-                self._refuse(b"431 Request Header Fields Too Large")
-                return
-            self.rfile.close()
-            self.rfile = io.BytesIO(head)
-            self.connection.settimeout(REQUEST_TIMEOUT_S)
-            super().handle()
-
-        def _read_head(self) -> bytearray:
-            head = bytearray()
-            until = monotonic() + REQUEST_TIMEOUT_S
-            while len(head) <= MAX_HEAD_BYTES:
-                if (left_s := until - monotonic()) <= 0:
-                    raise TimeoutError
-                self.connection.settimeout(left_s)
-                data = self.rfile.read1(2 * MAX_HEAD_BYTES)
-                head += data
-                if not data or _END_OF_HEAD.search(head[-len(data) - 2 :]):
-                    break
-            return head
-
-        def _refuse(self, status: bytes) -> None:
-            counters[REFUSED] += 1
-            self.wfile.write(b"HTTP/1.0 %b\r\nContent-Length: 0\r\n\r\n" % status)
+        refusal_counters = counters
 
         def do_GET(self) -> None:
-            path, _, query = self.path[:MAX_PATH].partition("?")
-            status, body, kind = respond(path, query)
-            self.send_response(status)
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(body)))
-            for name, value in HEADERS.items():
-                self.send_header(name, value)
-            self.end_headers()
-            self.wfile.write(body)
-
-        def log_message(self, format: str, *args: object) -> None:
-            """Log nothing: scrapes are not worth a line each."""
+            path, _, query = self.path[:MAX_PATH_CHARS].partition("?")
+            self._send(respond(path, query))
 
     return Handler
 
 
 # --- the status page ------------------------------------------------------------------------------
 
-FRESH_S = 1.0  # a document is cached for this long
-USAGE_FRESH_S = 4.0  # and the figures by namespace for this long
-FUNCTIONS_FRESH_S = 15.0  # and those of cached functions
+SNAPSHOT_TTL_S = 1.0  # how long the cluster's state is cached
+USAGE_TTL_S = 4.0  # how long the usage by namespace is cached
+FUNCTIONS_TTL_S = 15.0  # how long the statistics of cached functions are cached
 IDLE_S = 30.0  # without a reader; then the connections to other members are closed
 ANSWER_S = 0.25  # for all members together
 CONNECT_S = 1.0  # the same for new connections
-KEPT_S = 3.0  # a late member's last answer is shown for this long
+MAX_STATUS_AGE_S = 3.0  # a late member's last answer is shown for this long
 MAX_MEMBERS = 100  # that are asked at a time
-RESEND_S = 0.02  # between two tries to send
+RESEND_INTERVAL_S = 0.02  # between two tries to send
 CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
@@ -306,78 +353,105 @@ class File(NamedTuple):
     body: bytes
 
 
+class _ReceivedAnswer(NamedTuple):
+    received_at: float
+    result: Result
+
+
+def _load_static_files() -> dict[str, File]:
+    """Read the dashboard's files from the package, and return them by their URL paths."""
+    static_files = {}
+    for file in (files("tiercluster.node.monitoring.page") / "files").iterdir():
+        _, _, extension = file.name.rpartition(".")
+        static_files[f"/{file.name}"] = File(CONTENT_TYPES[extension], file.read_bytes())
+    static_files["/"] = static_files["/index.html"]
+    return static_files
+
+
 class StatusPage:
     """The dashboard's static files and its briefly cached JSON documents. It is thread-safe."""
 
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
         self._members = members
-        self._turns = RoundRobin[NodeStatus](view().node, MAX_MEMBERS)
-        self._usage_turns = RoundRobin[NodeUsage](view().node, MAX_MEMBERS)
-        self._lock = threading.Lock()
-        self._snapshot = PageState()
-        self._changes = Changes()
+        self.files = _load_static_files()
         self.hides_names = False
+        self._lock = threading.Lock()
+        self._last_viewed_at = -math.inf
+
+        # Each document is cached, together with the time at which it was built.
+        self._status_rotation = RoundRobin[NodeStatus](view().node, MAX_MEMBERS)
+        self._changes = Changes()
+        self._snapshot = PageState()
+        self._snapshot_at = -math.inf
+
+        self._usage_rotation = RoundRobin[NodeUsage](view().node, MAX_MEMBERS)
         self._usage = b""
+        self._usage_at = -math.inf
+
         self._functions_lock = threading.Lock()
         self._functions = b'{"functions": [], "partial": true}'
         self._functions_at = -math.inf
-        self._made_at = self._read_at = self._usage_at = -math.inf
-        self.files = {
-            f"/{file.name}": File(CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
-            for file in (files("tiercluster.node.monitoring.page") / "files").iterdir()
-        }
-        self.files["/"] = self.files["/index.html"]
 
     def document(self, since: int) -> bytes:
         """Return the cluster's state as JSON, with the changes after map version ``since``."""
         with self._lock:
-            self._read_at = monotonic()
-            if self._read_at - self._made_at >= FRESH_S:
-                self._make()
-            made = self._snapshot
-        return made.body(since)
+            self._last_viewed_at = monotonic()
+            if self._last_viewed_at - self._snapshot_at >= SNAPSHOT_TTL_S:
+                self._refresh_snapshot()
+            page_state = self._snapshot
+        return page_state.body(since)
 
     def usage(self) -> bytes:
         """Return the cluster's usage by namespace as JSON."""
         with self._lock:
-            self._read_at = monotonic()
-            if self._read_at - self._usage_at >= USAGE_FRESH_S:
-                view = self._view()
-                turns = self._usage_turns
-                asked = turns.due(view.map)
-                turns.answered(asked, self._members.usages(asked))
-                self._usage = usage_document(view, turns.statuses, turns.unasked, self.hides_names)
-                self._usage_at = monotonic()
+            self._last_viewed_at = monotonic()
+            if self._last_viewed_at - self._usage_at >= USAGE_TTL_S:
+                self._refresh_usage()
             return self._usage
 
     def functions(self) -> bytes:
         """Return the statistics of cached functions as JSON, or the last ones if reading fails."""
         if self.hides_names:
             return b'{"functions": [], "partial": false}'
+
         with self._functions_lock:
-            if monotonic() - self._functions_at >= FUNCTIONS_FRESH_S:
-                self._functions = self._members.functions(self._view().map) or self._functions
+            if monotonic() - self._functions_at >= FUNCTIONS_TTL_S:
+                document = self._members.functions(self._view().map)
+                if document:
+                    self._functions = document
                 self._functions_at = monotonic()
             return self._functions
 
-    def _make(self) -> None:
+    def _refresh_usage(self) -> None:
+        """Ask the next batch of members for their usage, and rebuild the cached document."""
         view = self._view()
-        turns = self._turns
+        rotation = self._usage_rotation
+        batch = rotation.due(view.map)
+        rotation.answered(batch, self._members.usages(batch))
+
+        self._usage = usage_document(view, rotation.statuses, rotation.unasked, self.hides_names)
+        self._usage_at = monotonic()
+
+    def _refresh_snapshot(self) -> None:
+        """Ask the next batch of members for their status, and rebuild the cached cluster state."""
+        view = self._view()
+        rotation = self._status_rotation
         has_keys = self._members.has_keys
-        asked = turns.due(view.map)
-        turns.answered(asked, self._members.collect(asked))
+        batch = rotation.due(view.map)
+        rotation.answered(batch, self._members.collect(batch))
+
         self._snapshot = snapshot(
-            view, turns.statuses, self._changes, time.time(), has_keys, turns.unasked
+            view, rotation.statuses, self._changes, time.time(), has_keys, rotation.unasked
         )
         self._changes = self._snapshot.changes
-        self._made_at = monotonic()
+        self._snapshot_at = monotonic()
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these reloaded security keys for the dashboard's queries to other members."""
         with self._lock:
             self._members.use_keys(keys)
-            self._usage_at = -math.inf  # it may have names that are hidden now
+            self._usage_at = -math.inf  # The cached usage may show names that are hidden now.
 
     def close(self) -> None:
         with self._lock:
@@ -385,7 +459,8 @@ class StatusPage:
 
     def close_if_idle(self, now: float) -> None:
         """Close the connections to other members if nobody has viewed the dashboard for a while."""
-        if now - self._read_at > IDLE_S and self._lock.acquire(blocking=False):
+        is_idle = now - self._last_viewed_at > IDLE_S
+        if is_idle and self._lock.acquire(blocking=False):
             try:
                 self._members.close()
             finally:
@@ -401,11 +476,11 @@ class MemberReports:
     def __init__(self, node: str, keys: NodeKeys | None) -> None:
         self._node = node
         self._keys = keys.for_links if keys else None
-        self._client = os.urandom(CLIENT_ID_BYTES)
-        self._rid = 0
+        self._client_id = os.urandom(CLIENT_ID_BYTES)
+        self._request_id = 0
         self._context: Context | None = None
         self._links: dict[str, Link] = {}  # by member
-        self._answers: dict[str, dict[Kind, tuple[float, Result]]] = {}  # by member
+        self._answers: dict[str, dict[Kind, _ReceivedAnswer]] = {}  # by member
 
     @property
     def has_keys(self) -> bool:
@@ -417,6 +492,7 @@ class MemberReports:
         self.close()
 
     def close(self) -> None:
+        """Close all connections, and forget the members' answers. The next query reconnects."""
         for link in self._links.values():
             link.close()
         self._links = {}
@@ -427,11 +503,11 @@ class MemberReports:
 
     def collect(self, tier_map: TierMap) -> dict[str, NodeStatus]:
         """Return the status of each other member that is UP and answers in time, by its id."""
-        return self._ask(tier_map, Kind.STATUS, StatusQuery(), decode_status, KEPT_S)
+        return self._ask(tier_map, Kind.STATUS, StatusQuery(), decode_status, MAX_STATUS_AGE_S)
 
     def usages(self, tier_map: TierMap) -> dict[str, NodeUsage]:
         """Return the usage of each other member that is UP and answers in time, by its id."""
-        return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_FRESH_S)
+        return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_TTL_S)
 
     def functions(self, tier_map: TierMap) -> bytes | None:
         """Return the statistics of cached functions as JSON, or None if they cannot be read.
@@ -440,8 +516,10 @@ class MemberReports:
         """
         from .functions_page import functions_document  # noqa: PLC0415 - it loads a whole client
 
-        own = [member.address for member in tier_map.members if member.id == self._node]
-        return functions_document(own, self._keys) if own else None
+        this_member = tier_map.member(self._node)
+        if this_member is None:
+            return None
+        return functions_document([this_member.address], self._keys)
 
     def _ask(
         self,
@@ -449,27 +527,38 @@ class MemberReports:
         kind: Kind,
         fields: Fields,
         decode: Callable[[Result], T],
-        kept_s: float,
+        max_age_s: float,
     ) -> dict[str, T]:
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        addresses = {m.id: m.address for m in others[:MAX_MEMBERS]}
-        linked = {node: link.address for node, link in self._links.items()}
-        timeout_s = ANSWER_S if addresses.items() <= linked.items() else CONNECT_S
+        """Send a query to the other members that are up, and return their decoded answers by id.
+
+        If a member is late, its previous answer is used, unless that is older than ``max_age_s``.
+        """
+        members = [
+            member
+            for member in tier_map.members
+            if member.state is NodeState.UP and member.id != self._node
+        ]
+        addresses = {member.id: member.address for member in members[:MAX_MEMBERS]}
+        linked_addresses = {node: link.address for node, link in self._links.items()}
+        is_connected_to_all = addresses.items() <= linked_addresses.items()
+        timeout_s = ANSWER_S if is_connected_to_all else CONNECT_S
+
         try:
-            self._connect(addresses)
-        except (zmq.ZMQError, TierclusterError):  # no descriptor is left
+            self._update_links(addresses)
+        except (zmq.ZMQError, TierclusterError):  # out of file descriptors
             self.close()
-        self._gather(kind, fields, tier_map.founded, monotonic() + timeout_s)
-        least = monotonic() - kept_s
+        self._gather(kind, fields, tier_map.founded, deadline=monotonic() + timeout_s)
+
+        cutoff = monotonic() - max_age_s
         decoded = {}
-        for member in others:
-            at, answer = self._answers.get(member.id, {}).get(kind, (least, Result()))
-            if at > least:
-                with suppress(TierclusterError):  # a refusal, or malformed
-                    decoded[member.id] = decode(answer)
+        for member in members:
+            answer = self._answers.get(member.id, {}).get(kind)
+            if answer is not None and answer.received_at > cutoff:
+                with suppress(TierclusterError):  # The answer is a refusal, or is malformed.
+                    decoded[member.id] = decode(answer.result)
         return decoded
 
-    def _connect(self, addresses: dict[str, str]) -> None:
+    def _update_links(self, addresses: dict[str, str]) -> None:
         """Keep a link to each of these members, at its address, and close all other links."""
         for node, link in list(self._links.items()):
             if addresses.get(node) != link.address:
@@ -477,34 +566,47 @@ class MemberReports:
                 self._answers.pop(node, None)
 
         for node in addresses.keys() - self._links.keys():
-            self._context = self._context or new_context()
+            if self._context is None:
+                self._context = new_context()
             self._links[node] = Link(self._context, addresses[node], self._keys)
 
-    def _gather(self, kind: Kind, fields: Fields, founded: str, until: float) -> None:
-        """Ask all members, and collect answers until all have arrived or time is up."""
-        self._rid += 1
-        unsent = {
-            node: Request.plain(kind, self._rid, self._client, fields, to=(node, founded))
+    def _gather(self, kind: Kind, fields: Fields, founded: str, deadline: float) -> None:
+        """Send a query to all linked members, and store their answers until the deadline.
+
+        ``founded`` identifies the cluster, so that a node of another cluster does not answer.
+        """
+        self._request_id += 1
+        unsent_requests = {
+            node: Request.plain(kind, self._request_id, self._client_id, fields, to=(node, founded))
             for node in self._links
         }
-        waiting = dict(self._links)
-        while waiting and (now := monotonic()) < until:
-            for node, link in list(waiting.items()):
+        unanswered_links = dict(self._links)
+
+        while unanswered_links:
+            now = monotonic()
+            if now >= deadline:
+                return
+
+            for node, link in list(unanswered_links.items()):
                 link.read_monitor(now)
-                if node in unsent and link.send(encode_request(unsent[node])):
-                    del unsent[node]
+                if node in unsent_requests and link.send(encode_request(unsent_requests[node])):
+                    del unsent_requests[node]
                 if self._receive(node, link, now):
-                    del waiting[node]
-            if waiting:
-                # No event signals that a new connection has become writable.
-                wait_for(waiting.values(), min(until - now, RESEND_S) if unsent else until - now)
+                    del unanswered_links[node]
+
+            timeout_s = deadline - now
+            if unsent_requests:  # No event signals that a new connection has become writable.
+                timeout_s = min(timeout_s, RESEND_INTERVAL_S)
+            if unanswered_links:
+                wait_for(unanswered_links.values(), timeout_s)
 
     def _receive(self, node: str, link: Link, now: float) -> bool:
         """Store the replies received from a member; return True if the latest query is answered."""
         try:
             while (reply := link.receive(now)) is not None:
-                self._answers.setdefault(node, {})[reply.kind] = now, reply.fields
-                if reply.rid == self._rid:
+                answers_by_kind = self._answers.setdefault(node, {})
+                answers_by_kind[reply.kind] = _ReceivedAnswer(now, reply.fields)
+                if reply.rid == self._request_id:
                     return True
         except (ValueError, TierclusterError):  # a malformed reply
             pass

@@ -1,4 +1,4 @@
-"""A bounded inbox: many threads write, one reads, and a descriptor wakes the reader."""
+"""A bounded message queue with many writing threads and one reader, which a pipe wakes up."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class Inbox(Generic[M]):
         self._read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._read_fd, False)
         os.set_blocking(self._write_fd, False)
-        self._woken = False
-        self._closed = False
+        self._is_woken = False
+        self._is_closed = False
 
     def fileno(self) -> int:
         """Return a file descriptor that becomes readable when messages may be waiting."""
@@ -42,19 +42,19 @@ class Inbox(Generic[M]):
         """Enqueue a message; False when full or closed. Any thread may call this."""
         if not self.tell_quietly(message):
             return False
-        if not self._woken:
+        if not self._is_woken:
             self._wake()
         return True
 
     def tell_quietly(self, message: M) -> bool:
         """Enqueue a message that is not urgent, like `tell` but without waking the reader."""
-        if self._closed or len(self._messages) >= self._limit:
+        if self._is_closed or len(self._messages) >= self._limit:
             return False
         self._messages.append(message)
         return True
 
     def _wake(self) -> None:
-        self._woken = True
+        self._is_woken = True
         # If the pipe is full, the reader is already being woken.
         with contextlib.suppress(BlockingIOError):
             os.write(self._write_fd, b"\0")
@@ -62,18 +62,20 @@ class Inbox(Generic[M]):
     def drain(self, most: int = 1000) -> list[M]:
         """Remove and return up to ``most`` messages, oldest first. Only the reader may do so."""
         with contextlib.suppress(BlockingIOError):
-            os.read(self._read_fd, 4096)
-        # The flag is cleared before the messages are taken. The other way round:
-        # 1. The reader takes the last message; the flag is still set.
-        # 2. A writer adds one, sees the flag, and writes no byte.
+            os.read(self._read_fd, 4096)  # Discard the wake-up bytes.
+
+        # Clear the flag before taking the messages. In the opposite order, a wake-up could be lost:
+        # 1. The reader takes the last message, while the flag is still set.
+        # 2. A writer adds a message, sees the flag, and does not wake the reader.
         # 3. The reader clears the flag and sleeps, with that message in the inbox.
-        self._woken = False
-        taken: list[M] = []
-        while self._messages and len(taken) < most:
-            taken.append(self._messages.popleft())
-        if self._messages:
+        self._is_woken = False
+        messages: list[M] = []
+        while self._messages and len(messages) < most:
+            messages.append(self._messages.popleft())
+
+        if self._messages:  # Make the reader come back for the rest.
             self._wake()
-        return taken
+        return messages
 
     def receive(self, timeout_s: float | None = None) -> M | None:
         """Remove and return the oldest message, or None if none comes within ``timeout_s``.
@@ -83,13 +85,18 @@ class Inbox(Generic[M]):
         deadline = None if timeout_s is None else awake_time() + timeout_s
         poll = select.poll()
         poll.register(self._read_fd, select.POLLIN)
+
         while True:
-            left_s = None if deadline is None else max(0.0, deadline - awake_time())
-            poll.poll(None if left_s is None else 1000 * left_s)
-            taken = self.drain(most=1)
-            if taken:
-                return taken[0]
-            if left_s == 0.0:
+            if deadline is None:
+                remaining_ms = None
+            else:
+                remaining_ms = 1000 * max(0.0, deadline - awake_time())
+            poll.poll(remaining_ms)
+
+            messages = self.drain(most=1)
+            if messages:
+                return messages[0]
+            if remaining_ms == 0.0:
                 return None
 
     @contextlib.contextmanager
@@ -100,17 +107,18 @@ class Inbox(Generic[M]):
         another one, or just before the main thread sleeps. A message from the handler would then
         wait until something else arrives.
         """
-        before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
+        previous_fd = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
         try:
             yield
         finally:
-            signal.set_wakeup_fd(before)
+            signal.set_wakeup_fd(previous_fd)
 
     def close(self) -> None:
         """Refuse all later messages: the reader is gone."""
-        self._closed = True
+        self._is_closed = True
 
     def __del__(self) -> None:
-        # Not in close(): a writer between its check and its write must not hit a reused descriptor.
+        # The pipe is closed here rather than in close(). A writer may just have seen the inbox
+        # open, and must not write to a descriptor that has been reused for something else.
         os.close(self._read_fd)
         os.close(self._write_fd)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TextIO, cast
 
 import structlog
-from structlog.typing import Processor
+from structlog.typing import EventDict, Processor
 
 TIMEOUT_S = 0.1  # for a line to be written; after that nobody waits until the stream has caught up
 MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how many
@@ -27,75 +27,111 @@ class NonBlockingStream:
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
         self._changed = threading.Condition()
-        self._waiting: deque[str] = deque()
-        self._dropped = 0
-        self._is_writing = self._is_late = False
+        self._pending: deque[str] = deque()
+        self._dropped_lines = 0
+        self._is_writing = self._is_lagging = False
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def write(self, text: str) -> int:
+        """Queue text for the background thread, or drop it if the queue is full."""
         with self._changed:
-            if len(self._waiting) < MAX_WAITING:
-                self._waiting.append(text)
+            if len(self._pending) < MAX_WAITING:
+                self._pending.append(text)
             else:
-                self._dropped += text.count("\n")
+                self._dropped_lines += text.count("\n")
         return len(text)
 
     def flush(self) -> None:
+        """Wait briefly for the queued text to be written, unless the stream is already lagging."""
         with self._changed:
             self._changed.notify_all()
-            if not self._is_late:
-                self._is_late = not self._changed.wait_for(self._is_written, TIMEOUT_S)
+            if not self._is_lagging:
+                is_written = self._changed.wait_for(self._is_all_written, TIMEOUT_S)
+                self._is_lagging = not is_written
 
-    def _is_written(self) -> bool:
-        return not self._waiting and not self._is_writing
+    def _is_all_written(self) -> bool:
+        return not self._pending and not self._is_writing
 
     def _run(self) -> None:
         while True:
-            text = self._next_text()
+            text = self._take_pending_text()
             with suppress(OSError, ValueError):  # ValueError: the stream is closed
                 self._stream.write(text)
                 self._stream.flush()
 
-    def _next_text(self) -> str:
+    def _take_pending_text(self) -> str:
+        """Wait for queued text, and return all of it. The writing thread calls this when idle."""
         with self._changed:
+            # Tell `flush` that the previous write has finished.
             self._is_writing = False
-            self._is_late &= bool(self._waiting)
+            if not self._pending:
+                self._is_lagging = False
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._waiting)
-            text = "".join(self._waiting)
-            dropped = self._dropped
-            self._waiting.clear()
+
+            self._changed.wait_for(lambda: self._pending)
+            text = "".join(self._pending)
+            dropped_lines = self._dropped_lines
+            self._pending.clear()
+            self._dropped_lines = 0
             self._is_writing = True
-            self._dropped = 0
-        return text + (f'{{"event": "log_lines_dropped", "count": {dropped}}}\n' if dropped else "")
+
+        if dropped_lines:
+            text += f'{{"event": "log_lines_dropped", "count": {dropped_lines}}}\n'
+        return text
 
 
 def log_to_stderr(node: str = "") -> None:
-    """Log to stderr, because stdout is for `ready`. Each line names the ``node``, if any."""
-    own: TextIO = sys.stderr
-    with suppress(OSError):  # if it is no file
-        # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
-        own = os.fdopen(own.fileno(), "w", errors="backslashreplace", closefd=False)
-    is_terminal = sys.stderr.isatty()
-    stream = cast(TextIO, NonBlockingStream(own))
-    renderer = (
-        structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
-    )
+    """Send all logs, warnings and uncaught exceptions to stderr, as structured lines.
+
+    Stdout is reserved for the ``ready`` line. If ``node`` is given, every line names it.
+    """
+    stream = _open_non_blocking_stderr()
+    processors = _make_processors(node)
+    renderer: Processor
+    if sys.stderr.isatty():
+        renderer = structlog.dev.ConsoleRenderer()
+    else:
+        renderer = structlog.processors.JSONRenderer()
+
+    # This logger writes a line together with its newline, so lines cannot be interleaved.
+    factory = structlog.WriteLoggerFactory(stream)
+    structlog.configure(processors=[*processors, renderer], logger_factory=factory)
+
+    # Give the standard library's logging the same format.
+    stdlib_processors = [structlog.stdlib.add_logger_name, *processors]
+    formatter = structlog.stdlib.ProcessorFormatter(renderer, foreign_pre_chain=stdlib_processors)
+    handler = logging.StreamHandler(stream)
+    handler.setFormatter(formatter)
+    logging.basicConfig(handlers=[handler], level=logging.WARNING)
+
+    logging.captureWarnings(capture=True)
+    threading.excepthook = sys.unraisablehook = _log_uncaught
+
+
+def _open_non_blocking_stderr() -> TextIO:
+    """Return a stream that writes to stderr from a background thread."""
+    stderr: TextIO = sys.stderr
+    # Use a separate file object. A write that hangs would otherwise hold the lock of sys.stderr,
+    # which Python needs in order to exit.
+    with suppress(OSError):  # sys.stderr may not be a real file.
+        stderr = os.fdopen(stderr.fileno(), "w", errors="backslashreplace", closefd=False)
+    return cast(TextIO, NonBlockingStream(stderr))
+
+
+def _make_processors(node: str) -> list[Processor]:
+    """Return the structlog processors that add the node, level, time and exception to a line."""
+
+    def add_node(_logger: object, _level: str, line: EventDict) -> EventDict:
+        return {"shard": node, **line}
+
     processors: list[Processor] = [
-        *([lambda _logger, _level, line: {"shard": node, **line}] if node else []),
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso"),
         structlog.processors.format_exc_info,
     ]
-    # It writes a line and its end at once, so no line of `logging` can get in between.
-    factory = structlog.WriteLoggerFactory(stream)
-    structlog.configure(processors=[*processors, renderer], logger_factory=factory)
-    handler = logging.StreamHandler(stream)
-    named = [structlog.stdlib.add_logger_name, *processors]
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer, foreign_pre_chain=named))
-    logging.basicConfig(handlers=[handler], level=logging.WARNING)
-    logging.captureWarnings(capture=True)
-    threading.excepthook = sys.unraisablehook = _log_uncaught
+    if node:
+        processors.insert(0, add_node)
+    return processors
 
 
 def _log_uncaught(raised: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:

@@ -1,4 +1,7 @@
-"""The HTTP port of a machine with several nodes, which merges their loopback ports' answers."""
+"""The HTTP port of a machine that runs several nodes.
+
+It answers a request by querying the nodes' own HTTP ports, which listen on loopback.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,8 @@ from tiercluster.node.monitoring.page.monitoring import OWN_ONLY
 
 from .http import METRICS, REFUSED, TEXT, Response, handler_of
 
-CHECK_S = 0.5  # for a node to answer a check: Kubernetes waits for a second
-ANSWER_S = 3.0  # for anything else
+CHECK_TIMEOUT_S = 0.5  # for a node to answer a check: Kubernetes waits for a second
+ANSWER_TIMEOUT_S = 3.0  # for anything else
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,39 +46,55 @@ def machine_handler(
         view: Returns the current state of the nodes. It is called from the handlers' threads.
         counters: The port's counters, in which refused requests are counted.
     """
-    asking = {path: threading.Lock() for path in ("/metrics", "/healthz", "/readyz")}
+    # These paths query every node, with a thread for each, so serve one such request at a time.
+    locks = {path: threading.Lock() for path in ("/metrics", "/healthz", "/readyz")}
 
     def respond(path: str, query: str) -> Response:
         machine = view()
-        if path not in asking:
-            return _of_any(machine.ports, quote(f"{path}?{query}", "/?=", errors="replace"))
-        with asking[path]:  # each takes a thread for every node
+        if path not in locks:
+            target = quote(f"{path}?{query}", safe="/?=", errors="replace")
+            return _forward_to_healthy_node(machine.ports, target)
+
+        with locks[path]:
             if path == "/metrics":
-                answers = _metrics(machine.ports)
-                return 200, merged_metrics(answers, machine.restarts, counters[REFUSED]), METRICS
-            answers = ask_all(machine.ports, path, CHECK_S)
-        return *verdict(answers, machine.is_ready or path == "/healthz"), TEXT
+                answers = _collect_metrics(machine.ports)
+                body = merged_metrics(answers, machine.restarts, counters[REFUSED])
+                return Response(200, body, METRICS)
+            answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
+
+        # /readyz fails until all nodes have become ready, whatever they answer.
+        can_succeed = machine.is_ready or path == "/healthz"
+        status, body = verdict(answers, can_succeed)
+        return Response(status, body, TEXT)
 
     return handler_of(respond, counters)
 
 
-def _metrics(ports: Mapping[str, str]) -> Answers:
-    """Fetch each node's own metrics, and from one node also those about all members."""
-    answers = dict(ask_all(ports, f"/metrics?{OWN_ONLY}", ANSWER_S))
-    for node in (node for node, answer in answers.items() if answer):
-        if whole := _get(ports[node], "/metrics", ANSWER_S):
-            answers[node] = whole[:2]
+def _collect_metrics(ports: Mapping[str, str]) -> Answers:
+    """Fetch each node's own metrics, and the cluster-wide metrics from one of the nodes."""
+    answers = dict(ask_all(ports, f"/metrics?{OWN_ONLY}", ANSWER_TIMEOUT_S))
+
+    responsive_nodes = [node for node, answer in answers.items() if answer is not None]
+    for node in responsive_nodes:
+        response = _get(ports[node], "/metrics", ANSWER_TIMEOUT_S)
+        if response is not None:
+            answers[node] = (response.status, response.body)
             break
     return answers
 
 
-def _of_any(ports: Mapping[str, str], target: str) -> Response:
+def _forward_to_healthy_node(ports: Mapping[str, str], target: str) -> Response:
     """Forward a GET to the first healthy node and return its response, or 503 without one."""
     for address in ports.values():
-        alive = _get(address, "/healthz", CHECK_S)
-        if alive and alive[0] == 200 and (response := _get(address, target, ANSWER_S)):
+        health = _get(address, "/healthz", CHECK_TIMEOUT_S)
+        if health is None or health.status != 200:
+            continue
+
+        response = _get(address, target, ANSWER_TIMEOUT_S)
+        if response is not None:
             return response
-    return 503, b"no shard answers\n", TEXT
+
+    return Response(503, b"no shard answers\n", TEXT)
 
 
 def ask_all(ports: Mapping[str, str], target: str, timeout_s: float) -> Answers:
@@ -84,7 +103,8 @@ def ask_all(ports: Mapping[str, str], target: str, timeout_s: float) -> Answers:
 
     def ask(node: str) -> None:
         response = _get(ports[node], target, timeout_s)
-        answers[node] = response[:2] if response else None
+        if response is not None:
+            answers[node] = (response.status, response.body)
 
     threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in ports]
     for thread in threads:
@@ -95,13 +115,16 @@ def ask_all(ports: Mapping[str, str], target: str, timeout_s: float) -> Answers:
 
 
 def _get(address: str, target: str, timeout_s: float) -> Response | None:
+    """Send a GET to one node; return None if it has no HTTP port yet, or does not answer."""
     if not address:
         return None
+
     connection = HTTPConnection(address, timeout=timeout_s)
     try:
         connection.request("GET", target)
         with connection.getresponse() as response:
-            return response.status, response.read(), response.getheader("Content-Type", TEXT)
+            content_type = response.getheader("Content-Type", TEXT)
+            return Response(response.status, response.read(), content_type)
     except (OSError, HTTPException):
         return None
     finally:

@@ -1,7 +1,7 @@
-"""Follows a map that is kept in etcd, in place of a voter's Raft worker.
+"""The thread that reads and changes the tier map when it is kept in etcd instead of Raft.
 
-It has the same methods (`propose`, `barrier`, `stop`) and sends the same events. `EtcdDriver` makes
-the decisions.
+It has the same methods as a Raft worker (`propose`, `barrier`, `stop`), and sends the same events.
+`EtcdDriver` makes the decisions.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ class MapOnEtcd:
         gateway: EtcdClient,
         deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
-        self._gateway = gateway
-        self._log = MapLog(name, node, gateway.call)
+        self._etcd = gateway
+        self._map_log = MapLog(name, node, gateway.call)
         self._deliver = deliver
         self._inbox: Inbox[bytes | _Barrier] = Inbox(INBOX_LIMIT)
         self._stopping = threading.Event()
-        self._busy_from = monotonic()  # in the future while the thread waits for its next turn
-        self._driver = EtcdDriver(self._log, self._busy_from)
+        self._busy_since = monotonic()  # in the future while the thread waits for its next turn
+        self._driver = EtcdDriver(self._map_log, self._busy_since)
         self._thread = threading.Thread(target=self._run, name="map-on-etcd", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -85,33 +85,39 @@ class MapOnEtcd:
     @property
     def stalled_s(self) -> float:
         """For how long the thread has been busy with its current turn, as in a DNS lookup."""
-        return max(monotonic() - self._busy_from, 0.0)
+        return max(monotonic() - self._busy_since, 0.0)
 
     # --- the thread -----------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Synchronize the tier map with etcd until stopped, and retry after any error."""
         while not self._stopping.is_set():
-            self._busy_from = monotonic()
+            self._busy_since = monotonic()
             try:
-                self._turn()
+                self._exchange_with_etcd()
             except EtcdError as error:
-                self._failed(str(error))
+                self._report_failure_and_back_off(str(error))
             except Exception as error:  # log it, and try again
                 log.critical("the map on etcd failed", exc_info=True)
-                self._failed(f"internal error: {error!r}")
+                self._report_failure_and_back_off(f"internal error: {error!r}")
             else:
-                self._succeeded()
-        self._gateway.close()
+                self._report_success_and_wait()
+        self._etcd.close()
 
-    def _turn(self) -> None:
-        frames = self._drain_inbox()
-        has_fired = self._gateway.poll_watch()
-        events = self._driver.exchange(uuid.uuid4().hex, frames)
+    def _exchange_with_etcd(self) -> None:
+        """Write the queued commands to etcd, and deliver the changes that were committed there."""
+        commands = self._drain_inbox()
+        watch_reported_change = self._etcd.poll_watch()
+        events = self._driver.exchange(uuid.uuid4().hex, commands)
         self._deliver_all(events)
-        if frames:
+
+        if commands:
             self._compact()
-        elif not has_fired and any(isinstance(event, Applied) for event in events):
-            self._gateway.close_watch()  # it has missed a change: replace it
+            return
+
+        has_map_changed = any(isinstance(event, Applied) for event in events)
+        if has_map_changed and not watch_reported_change:
+            self._etcd.close_watch()  # The watch has missed a change, so have it replaced.
 
     def _drain_inbox(self) -> list[bytes]:
         """Take messages from the inbox, and return the tier map commands among them.
@@ -119,31 +125,36 @@ class MapOnEtcd:
         The other messages are barriers, which are passed to the `EtcdDriver`. A barrier is a
         request to be told once this node has applied everything committed before it.
         """
-        taken = self._inbox.drain(TURN_LIMIT)
-        for message in taken:
+        messages = self._inbox.drain(TURN_LIMIT)
+        for message in messages:
             if isinstance(message, _Barrier):
                 self._driver.barrier(message.barrier_id, message.requested_at)
-        return [message for message in taken if isinstance(message, bytes)]
+        return [message for message in messages if isinstance(message, bytes)]
 
     def _compact(self) -> None:
+        """Remove old entries from the map's log in etcd. A failure is only logged."""
         try:
-            self._log.compact()
+            self._map_log.compact()
         except EtcdError as error:
             log.warning("cannot compact the map's log in etcd: %s", error)
 
-    def _succeeded(self) -> None:
+    def _report_success_and_wait(self) -> None:
+        """Report that etcd works, and sleep until a command, a change or the next regular read."""
         self._deliver_all(self._driver.on_success(monotonic()))
+
         poll = select.poll()
         poll.register(self._inbox.fileno(), select.POLLIN)
-        if self._gateway.watch is not None:
-            poll.register(self._gateway.watch, select.POLLIN)
-        self._busy_from = monotonic() + BEAT_S
+        if self._etcd.watch is not None:
+            poll.register(self._etcd.watch, select.POLLIN)
+
+        self._busy_since = monotonic() + BEAT_S  # Sleeping does not count as a stall.
         poll.poll(BEAT_S * 1000)
 
-    def _failed(self, reason: str) -> None:
+    def _report_failure_and_back_off(self, reason: str) -> None:
+        """Report that etcd cannot be used, and sleep for a randomized pause before the retry."""
         self._deliver_all(self._driver.on_failure(reason, monotonic()))
         pause_s = self._driver.pause_s * random.uniform(0.5, 1.0)
-        self._busy_from = monotonic() + pause_s
+        self._busy_since = monotonic() + pause_s
         self._stopping.wait(pause_s)
 
     def _deliver_all(self, events: Iterable[ConsensusEvent[Any]]) -> None:

@@ -37,7 +37,7 @@ from .inbox import Inbox
 
 PROPOSALS_LIMIT = 1000
 POLL_S = 0.1
-RECEIVE_TURN = 100  # replies read before proposals get their turn
+REPLIES_PER_TURN = 100  # replies read before proposals get their turn
 LOG_INTERVAL_S = 10.0  # between reports that a member does not know our key
 
 log = logging.getLogger(__name__)
@@ -61,14 +61,17 @@ class MapSubscriberWorker:
         self._node = node
         self._deliver = deliver
         self._subscriber = MapSubscriber(node, seed, first, state or MapState(), self, deliver)
-        self._keys = keys.for_links if keys else None
-        self._new_keys: deque[NodeKeys] = deque(maxlen=1)  # the newest
-        self._client = os.urandom(CLIENT_ID_BYTES)
-        self._inbox: Inbox[bytes | str] = Inbox(PROPOSALS_LIMIT)  # commands, silent members
-        self._stopping = threading.Event()
-        self._log_at = 0.0
+
         self._context = new_context()
         self._link: Link | None = None
+        self._client_id = os.urandom(CLIENT_ID_BYTES)
+        self._keys = keys.for_links if keys else None
+        self._new_keys: deque[NodeKeys] = deque(maxlen=1)  # reloaded keys, not applied yet
+        self._next_key_error_at = 0.0
+
+        # A message is either an encoded command, or the id of a member that has gone silent.
+        self._inbox: Inbox[bytes | str] = Inbox(PROPOSALS_LIMIT)
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="subscriber", daemon=True)
 
     # --- from any thread --------------------------------------------------------------------------
@@ -90,6 +93,7 @@ class MapSubscriberWorker:
             self._deliver(BarrierDone(barrier_id, ok=False))
 
     def suspect(self, node: str) -> None:
+        """Tell the subscriber that a member has gone silent."""
         self._inbox.tell(node)
 
     def use_keys(self, keys: NodeKeys) -> None:
@@ -104,31 +108,40 @@ class MapSubscriberWorker:
     def _run(self) -> None:
         while not self._stopping.is_set():
             self._turn(monotonic())
-            wait_for([self._link] if self._link else [], POLL_S, self._inbox.fileno())
-        self.connect(None)
+            links = [self._link] if self._link else []
+            wait_for(links, POLL_S, self._inbox.fileno())
+
+        self.connect(None)  # Close the link.
         self._context.term()
 
     def _turn(self, now: float) -> None:
+        """Run one iteration: apply new keys, then handle replies, queued messages and timers."""
         while self._new_keys:
             self._keys = self._new_keys.popleft().for_links
             if self._link is not None:
                 self._link.use_keys(self._keys)
+
         if self._link is not None:
             self._check_link(self._link, now)
-            self._subscriber.replies_received(self._replies(self._link, now), now)
+            self._subscriber.replies_received(self._read_replies(self._link, now), now)
+
         for message in self._inbox.drain():
-            if isinstance(message, str):
+            if isinstance(message, str):  # the id of a member that has gone silent
                 self._subscriber.suspected(message, now)
-            else:
+            else:  # an encoded command
                 self._subscriber.propose(message, now)
+
         self._subscriber.tick(now)
 
     def _check_link(self, link: Link, now: float) -> None:
-        epoch = link.epoch
+        """Tell the subscriber the connection's state, and log if the member refuses our key."""
+        previous_epoch = link.epoch
         link.read_monitor(now)
-        self._subscriber.link_checked(link.is_up, link.epoch != epoch, now)
-        if isinstance(link.refusal, Unauthorized) and now >= self._log_at:
-            self._log_at = now + LOG_INTERVAL_S
+        has_connection_changed = link.epoch != previous_epoch
+        self._subscriber.link_checked(link.is_up, has_connection_changed, now)
+
+        if isinstance(link.refusal, Unauthorized) and now >= self._next_key_error_at:
+            self._next_key_error_at = now + LOG_INTERVAL_S
             log.error(
                 "%s does not know the key of %s: unless it was revoked, copy nodes/%s.key into "
                 "the credentials directory of every member, then send each of them SIGHUP",
@@ -137,16 +150,18 @@ class MapSubscriberWorker:
                 self._node,
             )
 
-    def _replies(self, link: Link, now: float) -> Iterator[Reply]:
-        for _ in range(RECEIVE_TURN):
+    def _read_replies(self, link: Link, now: float) -> Iterator[Reply]:
+        """Yield a limited number of the replies that have arrived, and skip invalid ones."""
+        for _ in range(REPLIES_PER_TURN):
             try:
                 reply = link.receive(now)
             except OtherProtocol as error:
-                why = other_protocol(link.address, error.version, "this node")
-                log.error("cannot subscribe at this member: %s", why)
+                reason = other_protocol(link.address, error.version, "this node")
+                log.error("cannot subscribe at this member: %s", reason)
                 continue
             except (ValueError, ProtocolError):  # ignore an invalid reply
                 continue
+
             if reply is None:
                 return
             yield reply
@@ -157,13 +172,14 @@ class MapSubscriberWorker:
         return NAMES.endpoints(address)
 
     def connect(self, address: str | None) -> None:
+        """Close the current link, and connect to ``address`` unless it is None."""
         if self._link is not None:
             self._link.close()
         self._link = None if address is None else Link(self._context, address, self._keys)
 
     def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
         assert self._link is not None
-        request = Request.plain(kind, rid, self._client, fields)
+        request = Request.plain(kind, rid, self._client_id, fields)
         return self._link.send(encode_request(request))
 
     def report_foreign(self, address: str) -> None:

@@ -1,11 +1,12 @@
-"""The process of one member of a machine: ``python -m tiercluster.node.workers.member ID``.
+"""The process of one member, on a machine where a supervisor process runs several members.
 
-An ordinary node, which only `cli/run/machine.py` starts. Its input begins with its settings, and
-with how much disk it is lent; each further byte is an order, and the end of the input stops it. Its
-output has the lines ``http ADDRESS`` and ``alive``, then ``weight W`` and ``ready``, or
+It is an ordinary node, which `cli/run/machine.py` starts as
+``python -m tiercluster.node.workers.member ID``. Its standard input begins with its settings, and
+the disk space that it is lent. Each further byte is an order, and the end of the input stops the
+node. Its output has the lines ``http ADDRESS`` and ``alive``, then ``weight W`` and ``ready``, or
 ``error TEXT``.
 
-Health checks go through these pipes, as every user of the machine could crowd a port, and so have
+Health checks go through these pipes, because any user of the machine could flood a port, and so get
 the process killed.
 """
 
@@ -29,7 +30,9 @@ IS_ALIVE = b"?"  # the order to answer a health check
 ALIVE = "alive"  # the answer, unless a worker hangs
 VOTER = "voter"  # follows ``ready``, if the member is one
 WEIGHT = "weight"  # said before ``ready``, with the weight that the member has joined with
-AGAIN_S = 0.1
+RETRY_INTERVAL_S = 0.1
+STDIN = 0
+STDOUT = 1
 
 
 class Exit(IntEnum):
@@ -44,63 +47,72 @@ class Exit(IntEnum):
 
 
 def main() -> Exit:
-    # A terminal signals the whole group, and the supervisor passes on what it means.
+    """Read the settings from the supervisor, run the node, and return why it has ended."""
+    # Ctrl+C signals the whole process group. The supervisor decides what it means for the members.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
     try:
-        with open(0, "rb", buffering=0, closefd=False) as pipe:
+        with open(STDIN, "rb", buffering=0, closefd=False) as pipe:
             settings, lent_bytes = pickle.load(pipe)  # noqa: S301 - from our parent
-    except (EOFError, pickle.UnpicklingError):  # the supervisor is gone
+    except (EOFError, pickle.UnpicklingError):  # The supervisor is gone.
         return Exit.DONE
+
     try:
         return _run(settings, lent_bytes)
     except StartError as error:
-        _say(f"error {error}")
-        codes = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
-        return codes.get(type(error), Exit.CANNOT_START)
+        _tell_supervisor(f"error {error}")
+        exit_codes = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
+        return exit_codes.get(type(error), Exit.CANNOT_START)
 
 
 def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
+    """Run the node until it stops, and report its progress to the supervisor."""
     terminated = threading.Event()
-    attended: Node
+    node: Node
 
-    def attend(node: Node) -> None:
-        nonlocal attended
-        attended = node
+    def on_sigterm(number: int, frame: object) -> None:
+        # Ignore a second SIGTERM: systemd may signal the members as well as their supervisor.
+        if not node.control.is_stopping:
+            terminated.set()
+            node.stop()
 
-        # A second SIGTERM means nothing: systemd may signal the nodes beside their supervisor.
-        def stop(number: int, frame: object) -> None:
-            if not node.control.is_stopping:
-                terminated.set()
-                node.stop()
-
-        signal.signal(signal.SIGTERM, stop)
+    def before_start(new_node: Node) -> None:
+        nonlocal node
+        node = new_node
+        signal.signal(signal.SIGTERM, on_sigterm)
         signal.signal(signal.SIGHUP, node.on_hangup)
+
         node.lend_disk(lent_bytes)
-        threading.Thread(target=_read_input, args=(node,), name="stdin", daemon=True).start()
-        _say(f"http {node.http_address}")
-        _say(ALIVE)
+        threading.Thread(target=_follow_orders, args=(node,), name="stdin", daemon=True).start()
+        _tell_supervisor(f"http {node.http_address}")
+        _tell_supervisor(ALIVE)
 
-    def announce(is_voter: bool) -> None:
-        _say(f"{WEIGHT} {attended.control.weight}")
-        _say(f"ready {VOTER}" if is_voter else "ready")
+    def announce_ready(is_voter: bool) -> None:
+        _tell_supervisor(f"{WEIGHT} {node.control.weight}")
+        _tell_supervisor(f"ready {VOTER}" if is_voter else "ready")
 
-    if run_node(settings, announce, attend):
+    exit_status = run_node(settings, announce_ready, before_start)
+    if exit_status != 0:
         return Exit.FAILED
     return Exit.TERMINATED if terminated.is_set() else Exit.DONE
 
 
-def _read_input(node: Node) -> None:
-    while order := os.read(0, 1):
+def _follow_orders(node: Node) -> None:
+    """Carry out the supervisor's one-byte orders, and stop the node when the input ends."""
+    while order := os.read(STDIN, 1):
         if order == IS_ALIVE and node.control.is_alive():
-            _say(ALIVE)
-        while order == END_LOAN and not node.lend_disk(0):
-            time.sleep(AGAIN_S)
+            _tell_supervisor(ALIVE)
+        elif order == END_LOAN:
+            while not node.lend_disk(0):  # The shard's inbox is full.
+                time.sleep(RETRY_INTERVAL_S)
     node.stop()
 
 
-def _say(line: str) -> None:
-    with suppress(OSError):  # the supervisor is gone
-        os.write(1, f"{' '.join(line.split())}\n".encode(errors="replace"))
+def _tell_supervisor(line: str) -> None:
+    """Write a message to standard output, as a single line."""
+    single_line = " ".join(line.split())
+    with suppress(OSError):  # The supervisor is gone.
+        os.write(STDOUT, f"{single_line}\n".encode(errors="replace"))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
 """Decides when a node returns fragmented memory to the system, and does that in short slices.
 
-    look --above the limit--> trim the heap --still above--> defragment, trim
-                                                             ^-- while that helps --'
+    check --above the limit--> trim the heap --still above--> defragment, trim
+                                                              ^-- while that helps --'
 
-Neither step helps against a slow disk's buffers, or the arenas that CPython keeps. So the
-next try waits until a pause is over, or until hot has a very different number of entries: that
-is how a shift of their sizes shows. docs/design/storage.md#memory
+Neither step helps against a slow disk's buffers, or the arenas that CPython keeps. So the next
+attempt waits for a pause, or until the number of entries in the hot tier has changed a lot, which
+shows that the sizes of the entries have shifted. docs/design/storage.md#memory
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 
 FACTOR = 1.15  # times hot and warm: their memory without fragmentation; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
-LOOK_S = 0.25
+CHECK_INTERVAL_S = 0.25
 SLICE_S = 0.001  # of work in one turn
 MAX_SLICE_S = 0.004  # the same, after the shard has had a long turn
 REST_S = 0.002  # between two slices
 PAUSE_S = 10.0  # between two tries
-PAUSE_TIMES = 100  # after defragmenting: so many times as long as that took
+PAUSE_FACTOR = 100  # after defragmenting: so many times as long as that took
 # The pauses end early if the number of entries in hot changes by more than both of these.
 SHIFT_SHARE = 1 / 16
 SHIFT_ENTRIES = 1000
-GAIN_BYTES = 2 * 2**20  # a round that frees less is the last
+MIN_GAIN_BYTES = 2 * 2**20  # a round that frees less is the last
 # The heap is trimmed here only if its addresses span at most this many times the memory limit.
-HEAP_TIMES = 4
+MAX_HEAP_FACTOR = 4
 
 
 class MemoryWatch:
@@ -53,44 +53,68 @@ class MemoryWatch:
         clock: Callable[[], float],
     ) -> None:
         self._store = store
-        self._resident = resident
+        self._resident_bytes = resident
         self._trim = trim
         self._clock = clock
+
         tiers_bytes = store.hot.capacity + store.warm.capacity
         self._limit_bytes = resident() + SLACK_BYTES + int(FACTOR * tiers_bytes)
-        self._work: Iterator[None] | None = None
+
+        self._work: Iterator[None] | None = None  # the remaining steps of the current attempt
         self._trim_at = self._defragment_at = self.due = clock()
-        self._spent_s = 0.0
-        self._entries = 0  # in hot, when the last try began
+        self._spent_s = 0.0  # on the current defragmentation
+        self._entries_at_last_attempt = 0  # in the hot tier
 
     def turn(self) -> None:
+        """Check the memory or continue to reclaim it for one time slice, and update ``due``."""
         now = self._clock()
-        until = now + min(SLICE_S + max(0.0, now - self.due) / 2, MAX_SLICE_S)
-        self._work = self._work or self._look(now)
-        for _ in self._work:
-            if (ended := self._clock()) >= until:
-                self._spent_s = self._spent_s + ended - now
-                self.due = ended + REST_S
-                return
-        self._work = None
-        self.due = now + LOOK_S
+        # A late call means that the shard is busy. Take a longer slice, to still make progress.
+        delay_s = max(0.0, now - self.due)
+        slice_ends_at = now + min(SLICE_S + delay_s / 2, MAX_SLICE_S)
 
-    def _look(self, now: float) -> Iterator[None]:
-        entries = self._store.directory.count
-        if abs(entries - self._entries) > max(SHIFT_SHARE * self._entries, SHIFT_ENTRIES):
+        if self._work is None:
+            self._work = self._reclaim_if_needed(now)
+
+        for _ in self._work:  # Each iteration does one short step.
+            step_ended_at = self._clock()
+            if step_ended_at >= slice_ends_at:
+                self._spent_s = self._spent_s + step_ended_at - now
+                self.due = step_ended_at + REST_S
+                return
+
+        self._work = None
+        self.due = now + CHECK_INTERVAL_S
+
+    def _reclaim_if_needed(self, now: float) -> Iterator[None]:
+        """Trim the heap and defragment if the process is too large, yielding after each step."""
+        # If the number of entries has changed a lot, their sizes have too. End the pauses early.
+        entry_count = self._store.directory.count
+        change = abs(entry_count - self._entries_at_last_attempt)
+        if change > max(SHIFT_SHARE * self._entries_at_last_attempt, SHIFT_ENTRIES):
             self._trim_at = self._defragment_at = now
-        if now >= self._trim_at and self._resident() > self._limit_bytes:
-            self._entries = entries
-            yield from self._trim(HEAP_TIMES * self._limit_bytes)
-            if now >= self._defragment_at:
-                yield from self._defragment()
-            self._trim_at = self._clock() + PAUSE_S
+
+        if now < self._trim_at or self._resident_bytes() <= self._limit_bytes:
+            return
+
+        self._entries_at_last_attempt = entry_count
+        yield from self._trim(MAX_HEAP_FACTOR * self._limit_bytes)
+        if now >= self._defragment_at:
+            yield from self._defragment()
+        self._trim_at = self._clock() + PAUSE_S
 
     def _defragment(self) -> Iterator[None]:
-        before = math.inf
+        """Defragment in rounds, until the process is small enough or a round frees too little."""
         self._spent_s = 0.0
-        while self._limit_bytes < (size_bytes := self._resident()) < before - GAIN_BYTES:
-            before = size_bytes
+        previous_bytes = math.inf
+        while True:
+            size_bytes = self._resident_bytes()
+            is_shrinking = size_bytes < previous_bytes - MIN_GAIN_BYTES
+            if size_bytes <= self._limit_bytes or not is_shrinking:
+                break
+
+            previous_bytes = size_bytes
             yield from defragment(self._store)
-            yield from self._trim(HEAP_TIMES * self._limit_bytes)
-        self._defragment_at = self._clock() + PAUSE_TIMES * self._spent_s
+            yield from self._trim(MAX_HEAP_FACTOR * self._limit_bytes)
+
+        # Pause in proportion to the time spent, to keep the overall cost low.
+        self._defragment_at = self._clock() + PAUSE_FACTOR * self._spent_s

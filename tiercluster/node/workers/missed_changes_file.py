@@ -1,10 +1,12 @@
-"""The file ``arrears`` in a node's data directory; see `node/maintenance/missed_changes.py`."""
+"""The file in which a stopping node saves the changes that its ledger (on disk) has missed.
+
+It is named ``arrears``, and is in the data directory. See `node/maintenance/missed_changes.py`.
+"""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import structlog
@@ -40,23 +42,36 @@ def read_missed_changes(data: Path) -> bytes:
 
 
 def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
-    """Replace the file at a stop, and return the report of what is really saved."""
+    """Save the missed changes when the node stops, or delete the file if there are none.
+
+    Returns:
+        The report ``closed``, with its entries counted as lost if they depended on the file and it
+        could not be written.
+    """
     path = settings.data / NAME
     if not closed.missed_changes:
-        with suppress(OSError):  # old missed changes only take space
+        with suppress(OSError):  # An outdated file is harmless, and only takes space.
             path.unlink()
         return closed
-    write = partial(replace_file, path, seal(MAGIC, closed.missed_changes), mode=0o600)
+
+    content = seal(MAGIC, closed.missed_changes)
+
+    def write_file() -> None:
+        replace_file(path, content, mode=0o600)
+
+    # If the cold tier's disk was closed cleanly, the file is only a precaution. Otherwise it is
+    # essential, and may use the disk space that is reserved for Raft.
+    is_essential = not closed.has_marker
     try:
-        if closed.has_marker:  # a mere precaution is not worth Raft's reserve
-            write()
+        if is_essential:
+            with_reserve(largest_reserve(settings.node_data), write_file)
         else:
-            with_reserve(largest_reserve(settings.node_data), write)
+            write_file()
     except OSError as error:
         effect = "if the disk is out now or at the next start, its values may be given up"
         log.error("arrears_not_saved", error=str(error), effect=effect)
-        with suppress(OSError):  # Raft needs the space
+        with suppress(OSError):  # Remove the partial file, because Raft needs the space.
             path.with_suffix(".new").unlink()
-        if not closed.has_marker:
+        if is_essential:
             return replace(closed, entries=0, lost=closed.lost + closed.entries)
     return closed

@@ -1,4 +1,6 @@
-"""The shard's links to the other members: DEALER sockets for all requests between nodes.
+"""A node's connections to the other members, over which it sends all its requests to them.
+
+Each member has a main connection (a ZeroMQ DEALER socket), and some have a second one for pings.
 
 `tune` sets up these sockets and the client port alike. libzmq 4.3.5 ends the process ("Assertion
 failed: !_io_error") if a connection is lost while its queue of received messages is full, and a
@@ -95,33 +97,49 @@ class PeerLinks:
         self._links: dict[str, _Link] = {}  # by member, the main connection
         self._ping_links: dict[str, _Link] = {}  # by member, if it has a second one
         self._incarnations: dict[str, str] = {}  # by member
-        self._other_protocols: dict[str, int] = {}  # by member, the version that was logged
+        self._logged_protocols: dict[str, int] = {}  # by member, the version that was logged
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
 
     def use_map(self, tier_map: TierMap) -> None:
+        """Open, renew and close connections so that they match the members of a new tier map."""
         self._map = tier_map
-        wanted = self._addresses()
-        kept = [node for node in self._links if node in wanted]
-        quick = {*tier_map.grantors, *list(dict.fromkeys([*kept, *wanted]))[:MANY]}
-        pinged = {node: address for node, address in wanted.items() if node in quick}
-        _keep_only(self._links, wanted)
-        _keep_only(self._ping_links, pinged)
-        before = self._incarnations
-        now = {m.id: m.incarnation for m in tier_map.members}
-        was = before.get(self._node, "")
-        mine = now.get(self._node, "")
-        is_back = was != mine and process_of(was) == process_of(mine)  # perhaps from a partition
-        self._incarnations = now
-        for node, address in wanted.items():
+        addresses = self._member_addresses()
+        ping_addresses = self._choose_ping_addresses(addresses)
+        _keep_only(self._links, addresses)
+        _keep_only(self._ping_links, ping_addresses)
+
+        # A member gets a new incarnation whenever it joins the cluster.
+        old_incarnations = self._incarnations
+        new_incarnations = {member.id: member.incarnation for member in tier_map.members}
+        self._incarnations = new_incarnations
+        this_node_rejoined = _has_rejoined(
+            old_incarnations.get(self._node, ""), new_incarnations.get(self._node, "")
+        )
+
+        for node, address in addresses.items():
             if node not in self._links:
-                self._links[node] = self._connect(node, address, is_quick=False)
-            elif is_back or before[node] != now[node]:
-                # Writes wait for it from now on, and ZeroMQ may not try for RECONNECT_MAX_MS.
+                self._links[node] = self._connect(node, address, for_pings=False)
+            elif this_node_rejoined or old_incarnations[node] != new_incarnations[node]:
+                # Writes now wait for this member, so do not wait for ZeroMQ's next reconnect.
                 self._renew(node)
-            if node in pinged and node not in self._ping_links:
-                self._ping_links[node] = self._connect(node, address, is_quick=True)
+
+            if node in ping_addresses and node not in self._ping_links:
+                self._ping_links[node] = self._connect(node, address, for_pings=True)
+
+    def _choose_ping_addresses(self, addresses: dict[str, str]) -> dict[str, str]:
+        """Return the addresses of the members that get a second connection, for pings.
+
+        These are the members that grant leases, and a limited number of others. Members that are
+        already connected come first, so that the choice stays stable.
+        """
+        connected_nodes = [node for node in self._links if node in addresses]
+        new_nodes = [node for node in addresses if node not in self._links]
+        candidates = connected_nodes + new_nodes
+
+        chosen_nodes = {*self._map.grantors, *candidates[:MANY]}
+        return {node: address for node, address in addresses.items() if node in chosen_nodes}
 
     def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""
@@ -130,41 +148,60 @@ class PeerLinks:
             self._renew(node)
         self.use_map(self._map)
 
-    def _addresses(self) -> dict[str, str]:
+    def _member_addresses(self) -> dict[str, str]:
         """Return the addresses of the members to connect to, by their ids.
 
-        A revoked node is left out by its name. It still presents the cluster's key, but must get no
-        more entries.
+        A member whose key was revoked is left out. It still presents the cluster's key, so a
+        connection to it would succeed, but it must not receive any more entries.
         """
-        others = {m.id: m.address for m in self._map.members if m.id != self._node}
+        other_members = [member for member in self._map.members if member.id != self._node]
         if self._keys is None:
-            return others
-        known = dict(self._keys.nodes)
-        return {n: at for n, at in others.items() if n in known or first_member_of(n) in known}
+            return {member.id: member.address for member in other_members}
 
-    def _connect(self, node: str, address: str, is_quick: bool) -> _Link:
-        def opened(socket: zmq.Socket[bytes]) -> None:
+        # The members of one machine share the key of its first member.
+        trusted_nodes = dict(self._keys.nodes)
+        return {
+            member.id: member.address
+            for member in other_members
+            if member.id in trusted_nodes or first_member_of(member.id) in trusted_nodes
+        }
+
+    def _connect(self, node: str, address: str, for_pings: bool) -> _Link:
+        """Start to connect to a member, and have the poller watch for its replies."""
+
+        def on_socket_opened(socket: zmq.Socket[bytes]) -> None:
             self.receivers[socket] = partial(self._receive, node, socket)
             self._poller.register(socket, zmq.POLLIN)
 
-        dialer = Dialer(self._opener(is_quick), address, self._server_keys(), opened, self._closing)
+        dialer = Dialer(
+            self._make_opener(for_pings),
+            address,
+            self._server_keys(),
+            on_socket_opened,
+            self._on_socket_closing,
+        )
         return _Link(address, dialer)
 
     def _renew(self, node: str) -> None:
-        self._links[node].kept_alive_at = -inf
-        self._links[node].dialer.renew(self._opener(is_quick=False), self._server_keys())
-        if link := self._ping_links.get(node):
-            link.dialer.renew(self._opener(is_quick=True), self._server_keys())
+        """Replace the connections to a member with new ones, which use the current keys."""
+        main_link = self._links[node]
+        main_link.kept_alive_at = -inf
+        main_link.dialer.renew(self._make_opener(for_pings=False), self._server_keys())
 
-    def _opener(self, is_quick: bool) -> Open:
+        ping_link = self._ping_links.get(node)
+        if ping_link is not None:
+            ping_link.dialer.renew(self._make_opener(for_pings=True), self._server_keys())
+
+    def _make_opener(self, for_pings: bool) -> Open:
+        """Return a function that opens a socket to a member with this node's current keys."""
         pair = self._keys.own if self._keys else None
-        return partial(_dealer, self._context, pair, is_quick)
+        return partial(_open_dealer, self._context, pair, for_pings)
 
     def _server_keys(self) -> tuple[bytes | None, ...]:
         """Return the public keys that another node may present."""
         return self._keys.servers if self._keys else (None,)
 
-    def _closing(self, socket: zmq.Socket[bytes]) -> None:
+    def _on_socket_closing(self, socket: zmq.Socket[bytes]) -> None:
         del self.receivers[socket]
         self._poller.unregister(socket)
 
@@ -175,72 +212,90 @@ class PeerLinks:
         link = self._links.get(node)
         if link is None:
             return False
+
         request = Request.to_peer((node, self._map.founded), kind, rid, version, fields, body)
         self._poller.used.update(link.dialer.sockets)
+
         if kind is _PING and node in self._ping_links:
-            # No pings without the main connection: their answers would have us take back a replica
-            # that our writes cannot reach, again and again.
+            # Do not ping while the main connection is down. An answered ping would make this node
+            # take back a replica that its writes cannot reach, again and again.
             if not self._keep_alive(node, version):
                 return False
             link = self._ping_links[node]
             self._poller.used.update(link.dialer.sockets)
+
         return link.dialer.send(encode_request(request))
 
     def _keep_alive(self, node: str, version: int) -> bool:
-        """Send an empty request on the main connection if one is due; False if that fails.
+        """Send an empty request on the main connection if one is due; return False if that fails.
 
-        The kernel notices a dead connection only if it carries something. And the member treats a
-        connection as a stranger's until its first request.
+        The kernel notices a dead connection only if it carries traffic. Also, the member treats a
+        connection as unauthenticated until its first request.
         """
         link = self._links[node]
         now = monotonic()
-        if now >= link.kept_alive_at + EMPTY_REQUEST_S:
-            if not self.send(node, Kind.NOTE_READS, 0, version, NoteReads(self._node, (), ())):
-                return False
+        if now < link.kept_alive_at + EMPTY_REQUEST_S:
+            return True
+
+        empty_request = NoteReads(self._node, (), ())
+        is_sent = self.send(node, Kind.NOTE_READS, rid=0, version=version, fields=empty_request)
+        if is_sent:
             link.kept_alive_at = now
-        return True
+        return is_sent
 
     def _receive(self, node: str, socket: zmq.Socket[bytes]) -> bool:
         """Read one reply from a member and pass it to ``on_reply``; return whether more wait."""
-        # Handling a reply may lead to a send, and that to a new connection: this one is closed.
-        if not socket.closed and (reply := self._read(node, socket)) is not None:
-            self._on_reply(node, reply)
+        if not socket.closed:
+            reply = self._read_reply(node, socket)
+            if reply is not None:
+                self._on_reply(node, reply)
+
+        # Handling a reply may send a request, which may reconnect and close this socket.
         if not socket.closed and is_readable(socket):
             return True
-        self._poller.used.discard(socket)  # its descriptor signals again
+
+        # The socket is empty, so the poller can rely on its descriptor again.
+        self._poller.used.discard(socket)
         return False
 
-    def _read(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
-        """Return the next reply from a member, or None if there is none or it is invalid.
-
-        If another node has answered, the member counts as silent, and its address is dialled anew.
-        """
+    def _read_reply(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
+        """Return the next reply from a member, or None if there is none or it is invalid."""
         try:
             reply = decode_reply(receive_frames(socket, NOBLOCK))
-            if reply.status is not _MISDIRECTED:
-                return reply
         except zmq.Again:
-            pass
+            return None
         except OtherProtocol as error:
             self._log_other_protocol(node, error.version)
             self._on_bad_reply()
+            return None
         except WireError:
             self._on_bad_reply()
-        else:
+            return None
+
+        if reply.status is _MISDIRECTED:
+            # A different node has answered at the member's address. Ignore it, and dial again.
             self._links[node].dialer.reconnect()
-            if link := self._ping_links.get(node):
-                link.dialer.reconnect()
-        return None
+            if node in self._ping_links:
+                self._ping_links[node].dialer.reconnect()
+            return None
+
+        return reply
 
     def _log_other_protocol(self, node: str, version: int) -> None:
         """Log that a member speaks another protocol version, once for each member and version."""
-        if self._other_protocols.get(node) != version:
-            self._other_protocols[node] = version
+        if self._logged_protocols.get(node) != version:
+            self._logged_protocols[node] = version
             log.error("no link: %s", other_protocol(node, version, "this node"))
 
     def close(self) -> None:
         _keep_only(self._links, {})
         _keep_only(self._ping_links, {})
+
+
+def _has_rejoined(old_incarnation: str, new_incarnation: str) -> bool:
+    """Return whether a member has joined again without restarting, as after a partition."""
+    is_same_process = process_of(old_incarnation) == process_of(new_incarnation)
+    return is_same_process and old_incarnation != new_incarnation
 
 
 def _keep_only(links: dict[str, _Link], addresses: dict[str, str]) -> None:
@@ -266,8 +321,10 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
     socket.tcp_keepalive_idle = KEEPALIVE_S
     socket.handshake_ivl = HANDSHAKE_MS
     socket.backlog = BACKLOG
+
     if pair is None:
         return
+
     socket.curve_publickey = pair.public
     socket.curve_secretkey = pair.secret
     if server is None:
@@ -276,12 +333,12 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
         socket.curve_serverkey = server
 
 
-def _dealer(
-    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, is_quick: bool, way: Way
+def _open_dealer(
+    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, for_pings: bool, way: Way
 ) -> zmq.Socket[bytes]:
     """Create a ZeroMQ DEALER socket, and start to connect it to a node.
 
-    ``pair`` has our own keys, and ``way`` has the node's address and public key. ``is_quick``
+    ``pair`` has our own keys, and ``way`` has the node's address and public key. ``for_pings``
     selects frequent heartbeats, which detect a dead connection sooner.
 
     Sends fail while it is disconnected, because a message must not be delivered late.
@@ -289,7 +346,8 @@ def _dealer(
     socket = context.socket(zmq.DEALER)
     tune(socket, pair, way.server)
     socket.rcvhwm = 0  # only replies to our requests arrive
-    if is_quick:
+
+    if for_pings:
         socket.heartbeat_ivl = HEARTBEAT_MS
         socket.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
         socket.heartbeat_ttl = SILENT_MS

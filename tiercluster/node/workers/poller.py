@@ -1,4 +1,4 @@
-"""The poller of the shard's loop: ZeroMQ sockets, descriptors, and plain TCP clients.
+"""Waits until any ZeroMQ socket, descriptor or TCP client of the request-serving thread is ready.
 
 ZeroMQ's own poller checks each socket twice per turn, which takes a dozen system calls. A ZeroMQ
 socket's descriptor only signals messages that arrive after the socket was last used. So this poller
@@ -33,35 +33,43 @@ class Poller(zmq.Poller):
 
     def __init__(self) -> None:
         super().__init__()
-        # Not `selectors`, which would double the cost of a wait.
-        self._poll, self._second = fastest_poll()
+        # The `selectors` module would double the cost of a wait.
+        self._poll, self._ticks_per_second = fastest_poll()
         self._watched: dict[int, tuple[object, int]] = {}  # by descriptor: data and events
-        self._of_zmq: dict[Socket, int] = {}
+        self._zmq_descriptors: dict[Socket, int] = {}
         self.used: set[Socket] = set()
         self.has_used_zmq = True
 
     def register(self, socket: object, flags: int = zmq.POLLIN) -> None:
         """Watch a ZeroMQ socket or a descriptor, or change what it is watched for."""
         if isinstance(socket, zmq.Socket):
-            descriptor = self._of_zmq[socket] = socket.fileno()
+            descriptor = socket.fileno()
+            self._zmq_descriptors[socket] = descriptor
             self.used.add(socket)
+            self.watch(descriptor, int(flags), data=socket)
         else:
             descriptor = socket if isinstance(socket, int) else socket.fileno()  # type: ignore[attr-defined]
-            socket = descriptor
-        self.watch(descriptor, int(flags), socket)
+            self.watch(descriptor, int(flags), data=descriptor)
 
     def unregister(self, socket: object) -> None:
-        descriptor = self._of_zmq.pop(socket) if isinstance(socket, zmq.Socket) else socket
+        descriptor = self._zmq_descriptors.pop(socket) if isinstance(socket, zmq.Socket) else socket
         self.watch(descriptor, 0, None)  # type: ignore[arg-type]
 
     def watch(self, descriptor: int, events: int, data: object) -> None:
-        """Watch a descriptor for these events; 0 stops watching it."""
+        """Watch a descriptor for these events, or stop watching it if ``events`` is 0.
+
+        `wait` reports the descriptor's events under the key ``data``.
+        """
+        is_watched = descriptor in self._watched
         if events:
-            change = self._poll.modify if descriptor in self._watched else self._poll.register
-            change(descriptor, _MASKS[events])
+            if is_watched:
+                self._poll.modify(descriptor, _MASKS[events])
+            else:
+                self._poll.register(descriptor, _MASKS[events])
             self._watched[descriptor] = data, events
-        elif self._watched.pop(descriptor, None) is not None:
-            with contextlib.suppress(OSError):  # it is closed already
+        elif is_watched:
+            del self._watched[descriptor]
+            with contextlib.suppress(OSError):  # The descriptor is closed already.
                 self._poll.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
@@ -75,27 +83,29 @@ class Poller(zmq.Poller):
             `watch`. The result is empty after a timeout.
         """
         ready: dict[Any, int] = {}
-        of_zmq = self._of_zmq
+        zmq_sockets = self._zmq_descriptors
         used = self.used
-        # A socket that was used is asked, because its descriptor may stay silent:
+
+        # Check the recently used ZeroMQ sockets directly, as their descriptors may stay silent:
         # 1. A message arrives, and the descriptor signals.
-        # 2. The shard sends on that socket. ZeroMQ handles the signal on the way, and queues the
-        #    message.
+        # 2. The shard sends on that socket. ZeroMQ consumes the signal, and queues the message.
         # 3. The shard waits for the descriptor, with the message unread, until its next timer.
         if used or self.has_used_zmq:
-            to_check = of_zmq if self.has_used_zmq else used
+            to_check = zmq_sockets if self.has_used_zmq else used
             for socket in to_check:
-                if socket in of_zmq and is_readable(socket):
+                if socket in zmq_sockets and is_readable(socket):
                     ready[socket] = READ
             used.clear()
             used.update(ready)
             self.has_used_zmq = False
-        timeout = 0 if ready or seconds < 0 else seconds * self._second
+
+        timeout = 0 if ready or seconds < 0 else seconds * self._ticks_per_second
         for descriptor, mask in self._poll.poll(timeout):
-            data, wanted = self._watched[descriptor]
-            ready[data] = _EVENTS.get(mask, wanted)  # an error ends whatever was waited for
-            if data in of_zmq:
-                used.add(data)
+            source, watched_events = self._watched[descriptor]
+            # An error or hang-up is reported as the events that were being watched for.
+            ready[source] = _EVENTS.get(mask, watched_events)
+            if source in zmq_sockets:
+                used.add(source)
         return ready
 
     def close(self) -> None:

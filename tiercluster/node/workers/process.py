@@ -1,4 +1,4 @@
-"""One node: creates the workers, connects them, and starts and stops them in order."""
+"""Runs one node in this process: creates its worker threads, and starts and stops them in order."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import structlog
 import zmq
@@ -76,11 +76,11 @@ from .supervisor import Supervisor
 GC_THRESHOLDS = (5_000, 10, 1_000_000)
 SWITCH_INTERVAL_S = 1e-4  # measured: docs/design/structure.md#threads
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
-RETURN_S = 60.0
-RETURN_TIMES = 5000
+TRIM_INTERVAL_S = 60.0
+TRIM_PAUSE_FACTOR = 5000
 INBOX_LIMIT = 10  # messages queued for the main thread; see `Node.on_hangup`
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
-HELLO_S = 1.5  # for another node's answer; a dead host does not even refuse the connection
+REQUEST_TIMEOUT_S = 1.5  # for another node's answer; a dead host does not even refuse to connect
 POLL_S = 0.05
 # Begins a clean stop, and never counts as the second signal. Before the node has a handler for it,
 # it ends the process, which has not opened its disk by then.
@@ -127,26 +127,25 @@ def run_node(
     Raises:
         StartError: The node cannot start, or its cluster has rejected it (`Dismissed`).
     """
-    share_one_heap()
-    keep_free_pages(KEPT_FREE_BYTES)
-    raise_limit()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(*GC_THRESHOLDS)
+    _tune_process()
     log_to_stderr(settings.id if settings.shard_of else "")
-    _log_memory(settings)
-    node = Node(settings, lambda: ready())
-    gc.freeze()  # with the node's tables, which may be long by the first young collections
-    supervisor = Supervisor(os.environ, node.control.life)
+    _log_memory_budget(settings)
 
-    def ready() -> None:
-        announce(settings.id in dict(node.control.view().map.raft_voters))
+    def on_ready() -> None:
+        voters = dict(node.control.view().map.raft_voters)
+        announce(settings.id in voters)
         supervisor.notify("READY=1")
+
+    node = Node(settings, on_ready)
+    gc.freeze()  # Exempt the node's tables, which may grow large, from garbage collection.
+    supervisor = Supervisor(os.environ, node.control.life)
 
     if attend is None:
         _handle_signals(node, supervisor)
     else:
         attend(node)
     accept_reloads()
+
     with node.inbox.woken_by_signals():
         node.start()  # a StartError leaves nothing to close
         supervisor.start()
@@ -155,106 +154,134 @@ def run_node(
         finally:
             supervisor.end()
             node.close()
+
     finish = node.control.finish
     if finish.refusal:
         raise Dismissed(finish.refusal)
     return 0 if finish.ok else 1
 
 
-def _log_memory(settings: NodeSettings) -> None:
-    """Log what the memory limit means for this node. The first shard speaks for all."""
+def _tune_process() -> None:
+    """Set this process's memory allocator, file limit and interpreter up for running a node."""
+    share_one_heap()
+    keep_free_pages(KEPT_FREE_BYTES)
+    raise_limit()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
+def _log_memory_budget(settings: NodeSettings) -> None:
+    """Log how much memory is left for buffers, or warn if the memory limit is too low."""
     budget = settings.memory
-    if budget.size_bytes is None or settings.id != settings.key_name:
+    is_first_shard = settings.id == settings.key_name  # It logs for the whole machine.
+    if budget.size_bytes is None or not is_first_shard:
         return
-    if shortage := budget.shortage:
-        problem = shortage.describe(settings.id)
-        log.warning("memory_limit_too_low", problem=problem, remedy=shortage.advice)
-    else:
+
+    if budget.shortage is None:
         log.info("memory_budget", for_buffers=short_size(budget.size_bytes))
+    else:
+        problem = budget.shortage.describe(settings.id)
+        log.warning("memory_limit_too_low", problem=problem, remedy=budget.shortage.advice)
 
 
 def wait_for_end(node: Node) -> None:
     """Block the main thread until the node ends, reloading keys and freeing memory meanwhile."""
-    pause_s = RETURN_S
+    pause_s = TRIM_INTERVAL_S
     while True:
         match node.inbox.receive(pause_s):
             case MainMessage.ENDED:
                 return
             case MainMessage.RENEW_KEYS:
                 node.renew_keys()
-            case None:
-                pause_s = max(RETURN_S, RETURN_TIMES * return_free_pages())
+            case None:  # The pause is over.
+                trim_duration_s = return_free_pages()
+                pause_s = max(TRIM_INTERVAL_S, TRIM_PAUSE_FACTOR * trim_duration_s)
 
 
 def _handle_signals(node: Node, supervisor: Supervisor) -> None:
-    """SIGTERM or SIGINT: the first stops cleanly, the second at once. SIGHUP reloads the keys."""
+    """Install the handlers for the signals that stop a node, and for SIGHUP, which reloads keys.
 
-    def stop(number: int, frame: object) -> None:
+    The first SIGTERM or SIGINT begins a clean stop, and a second one exits at once.
+    """
+
+    def on_stop_signal(number: int, frame: object) -> None:
         if node.control.is_stopping and number != END_OF_INPUT:
-            os._exit(128 + number)
+            os._exit(128 + number)  # the shell's convention for an exit caused by a signal
         supervisor.notify("STOPPING=1")
         node.stop()
 
     for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
-        signal.signal(number, stop)
+        signal.signal(number, on_stop_signal)
     signal.signal(signal.SIGHUP, node.on_hangup)
 
 
 class Node:
-    """All workers of one node. StartError if they cannot be created."""
+    """All the workers of one node.
+
+    Raises:
+        StartError: The node cannot start with these settings and this data directory.
+    """
 
     def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
-        self._lock = _lock(settings.data)
-        flags = settings.peers
-        found = _examine(settings.data)
+        # Read the data directory, whose contents can override the settings.
+        self._lock = _lock_data_directory(settings.data)
+        configured_peers = settings.peers
+        on_disk = _examine_data_directory(settings.data)
         missed_changes = _read_missed_changes(settings.data)
-        settings, saved = _plan_start(settings, found)
+        settings, saved_state = _plan_start(settings, on_disk)
         self._settings = settings
+
         keys = _load_keys(settings)
-        _check_keys(settings, keys)
+        _check_voter_keys(settings, keys)
         link_keys = keys.for_links if keys else None
-        _refuse_namesake(settings, saved.map, link_keys)
-        if found.damage:
-            log.warning("damage_found", what=found.damage)
-        if not saved.map.members:
+        _refuse_duplicate_id(settings, saved_state.map, link_keys)
+
+        if on_disk.damage:
+            log.warning("damage_found", what=on_disk.damage)
+        if not saved_state.map.members:
             forget(settings.data)
+
+        # Create the workers. Their threads do not run until `start`.
         process_id = uuid.uuid4().hex
         self.inbox: Inbox[MainMessage] = Inbox(INBOX_LIMIT)  # for the main thread
-        self._saver = MapSaver(settings.data, settings.id, saved)
+        self._saver = MapSaver(settings.data, settings.id, saved_state)
         self.control = ControlWorker(
             settings,
             process_id,
             tell_shard=lambda order: self._shard.orders.tell(order),
             make_consensus=lambda tell: _make_consensus(
-                settings, flags, saved, process_id, keys, tell
+                settings, configured_peers, saved_state, process_id, keys, tell
             ),
-            ask_statuses=lambda members: threading.Thread(
-                target=self._ask_statuses, args=(members, link_keys), name="statuses", daemon=True
-            ).start(),
+            ask_statuses=lambda members: self._ask_statuses_in_background(members, link_keys),
             on_ready=on_ready,
             on_end=lambda: self.inbox.tell(MainMessage.ENDED),
-            saved=saved,
+            saved=saved_state,
             save=self._saver.save,
         )
         self._shard = ShardWorker(settings, process_id, self.control.report, keys, missed_changes)
+
         self._http = None
         if settings.http:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
 
-            control = self.control
             self._http = HttpServer(
-                settings.http, control.view, keys, control.is_alive, settings.http_shows_names
+                settings.http,
+                view=self.control.view,
+                keys=keys,
+                is_alive=self.control.is_alive,
+                shows_names=settings.http_shows_names,
             )
 
     def start(self) -> None:
-        """Start all workers; StartError if the client port cannot be bound."""
+        """Bind the ports and start all workers. Raise `StartError` if a port cannot be bound."""
         try:
             self._shard.bind()
         except zmq.ZMQError as error:
             raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
         except OSError as error:
-            where = self._settings.direct or "a free port"
-            raise StartError(f"cannot listen on {where}: {error}") from error
+            direct_address = self._settings.direct or "a free port"
+            raise StartError(f"cannot listen on {direct_address}: {error}") from error
+
         self._shard.start()
         self._saver.start()
         self.control.consensus.start()
@@ -262,21 +289,30 @@ class Node:
         if self._http is not None:
             self._http.start()
 
+    def _ask_statuses_in_background(
+        self, members: tuple[Member, ...], keys: CurveKeys | None
+    ) -> None:
+        threading.Thread(
+            target=self._ask_statuses, args=(members, keys), name="statuses", daemon=True
+        ).start()
+
     def _ask_statuses(self, members: tuple[Member, ...], keys: CurveKeys | None) -> None:
-        """Tell the control worker the statuses of those members that answer in time."""
+        """Ask each member for its status, and pass the answers on to the control thread."""
         founded = self.control.view().map.founded
         statuses = {}
         for member in members:
+            # A member that does not answer in time, or answers badly, is left out.
             with suppress(TierclusterError, ValueError, zmq.ZMQError):
                 answer = _request(
-                    member.address, Kind.STATUS, StatusQuery(), keys, (member.id, founded)
+                    member.address, Kind.STATUS, StatusQuery(), keys, to=(member.id, founded)
                 )
                 statuses[member.id] = decode_status(answer)
+
         self.control.inbox.tell(StatusesHeard(statuses))
 
     def on_hangup(self, number: int, frame: object) -> None:
         """Handle SIGHUP: have the main thread reload the keys."""
-        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
+        # If a message is queued, another is not needed: it is RENEW_KEYS already, or ENDED.
         if not self.inbox:
             self.inbox.tell(MainMessage.RENEW_KEYS)
 
@@ -293,12 +329,14 @@ class Node:
             self._shard.orders.tell(KeysNotRenewed())
             log.error("keys_not_renewed", error=str(error))
             return
-        if keys is None:
+        if keys is None:  # The node runs without keys.
             return
+
         self._shard.orders.tell(UseKeys(keys))
         self.control.inbox.tell(UseKeys(keys))
         if self._http is not None:
             self._http.use_keys(keys)
+
         log.info(
             "keys_renewed",
             own=keys.own.public.decode(),
@@ -337,14 +375,19 @@ class Node:
 # --- the steps of a start -------------------------------------------------------------------------
 
 
-def _lock(data: Path) -> int:
+def _lock_data_directory(data: Path) -> int:
+    """Lock the data directory against other nodes, and return the lock's file descriptor.
+
+    Raises:
+        StartError: Another node holds the lock, or the directory cannot be used.
+    """
     try:
-        check_formats(data)  # before the file of the lock is created
+        check_formats(data)  # This must come before the lock file is created.
         lock = lock_directory(data)
         record_formats(data)
     except BlockingIOError as error:
-        text = f"another node is using --data {data}: give this node a separate directory"
-        raise StartError(text) from error
+        message = f"another node is using --data {data}: give this node a separate directory"
+        raise StartError(message) from error
     except OSError as error:
         raise _unusable_directory(data, error) from error
     return lock
@@ -356,42 +399,56 @@ def _unusable_directory(data: Path, error: OSError) -> StartError:
 
 def _make_consensus(
     settings: NodeSettings,
-    flags: Voters,
-    saved: MapState,
+    configured_peers: Voters,
+    saved_state: MapState,
     process_id: str,
     keys: NodeKeys | None,
     tell: Callable[[ConsensusEvent[Any]], object],
 ) -> Consensus:
+    """Create the node's source of tier maps: etcd, Raft, or a subscription to another member.
+
+    ``tell`` queues an event from that source for the control thread.
+    """
+
     def deliver(event: ConsensusEvent[Any]) -> None:
         tell(event)
 
-    workers = RaftWorkers(settings, process_id, keys, deliver, flags)
+    raft_workers = RaftWorkers(settings, process_id, keys, deliver, configured_peers)
 
-    def make_feed(state: MapState, first: str) -> MapSubscriberWorker:
-        return MapSubscriberWorker(settings.id, settings.join, deliver, workers.keys, state, first)
+    def make_subscriber(state: MapState, first: str) -> MapSubscriberWorker:
+        return MapSubscriberWorker(
+            node=settings.id,
+            seed=settings.join,
+            deliver=deliver,
+            keys=raft_workers.keys,
+            state=state,
+            first=first,
+        )
 
-    first = _map_on_etcd(settings, deliver) if settings.map else workers.first()
-    return Consensus(first, make_feed, workers, settings.id, saved)
+    worker = _make_etcd_worker(settings, deliver) if settings.map else raft_workers.first()
+    return Consensus(worker, make_subscriber, raft_workers, settings.id, saved_state)
 
 
-def _map_on_etcd(
+def _make_etcd_worker(
     settings: NodeSettings, deliver: Callable[[ConsensusEvent[Any]], None]
 ) -> MapOnEtcd:
+    """Create the worker that keeps the tier map in etcd, or raise `WrongSettings`."""
     try:
-        load_secrets(settings.map_secrets)
+        load_secrets(settings.map_secrets)  # Only a check; the client reads them again.
         location = EtcdLocation.parse(settings.map)
     except ValueError as error:
         raise WrongSettings(f"--map, --map-secrets: {error}") from error
-    return MapOnEtcd(
-        settings.id, location.name, EtcdClient(location, settings.map_secrets), deliver
-    )
+
+    client = EtcdClient(location, settings.map_secrets)
+    return MapOnEtcd(settings.id, location.name, client, deliver)
 
 
-def _examine(data: Path) -> DataFound:
+def _examine_data_directory(data: Path) -> DataFound:
     """Read the data directory, after removing the Raft log of a start that founded no cluster."""
-    found = examine(data)
-    if found.saved.map.members:
-        return found
+    contents = examine(data)
+    if contents.saved.map.members:
+        return contents
+
     try:
         forget_unfounded(data)
     except OSError as error:
@@ -400,6 +457,7 @@ def _examine(data: Path) -> DataFound:
 
 
 def _read_missed_changes(data: Path) -> bytes:
+    """Return the ledger changes that the last stop saved; raise `StartError` if reading fails."""
     try:
         return missed_changes_file.read_missed_changes(data)
     except OSError as error:
@@ -415,14 +473,17 @@ def _plan_start(settings: NodeSettings, found: DataFound) -> Start:
         raise StartError(str(error)) from error
 
 
-def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
+def _check_voter_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
     """Raise `WrongSettings` if the public key of another voter is missing."""
-    known = dict(keys.nodes) if keys is not None else {}
-    missing = [node for node, _ in settings.peers if node not in known]
-    if keys is not None and missing:
-        raise WrongSettings(
-            f"{settings.credentials}/nodes/{missing[0]}.key, the public key of a voter, is missing"
-        )
+    if keys is None:
+        return
+
+    known_nodes = dict(keys.nodes)
+    for node, _ in settings.peers:
+        if node not in known_nodes:
+            raise WrongSettings(
+                f"{settings.credentials}/nodes/{node}.key, the public key of a voter, is missing"
+            )
 
 
 def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMap) -> None:
@@ -434,22 +495,30 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
         WrongSettings: The keys of at least half of the voters are missing. This suggests an
             incomplete copy of the directory, and would end the quorum.
     """
-    ids = [member.id for member in tier_map.voters] or [settings.id, *dict(settings.peers)]
-    voters = set(map(first_member_of, ids))
-    if missing := sorted(voters - dict(keys.nodes).keys()):
-        if 2 * len(missing) >= len(voters):
-            raise WrongSettings(
-                f"{settings.credentials}/nodes has no .key of the voters {', '.join(missing)}, "
-                "without which there is no quorum"
-            )
-        remedy = "replace these voters, or put their .key files back and send SIGHUP"
-        log.warning("voters_shut_out", voters=missing, remedy=remedy)
+    voter_ids = [member.id for member in tier_map.voters]
+    if not voter_ids:  # The node has no tier map yet.
+        voter_ids = [settings.id, *dict(settings.peers)]
+
+    # The members of one machine share the key of its first member.
+    required_keys = {first_member_of(voter_id) for voter_id in voter_ids}
+    available_keys = {node for node, _ in keys.nodes}
+    missing_keys = sorted(required_keys - available_keys)
+    if not missing_keys:
+        return
+
+    if 2 * len(missing_keys) >= len(required_keys):
+        raise WrongSettings(
+            f"{settings.credentials}/nodes has no .key of the voters {', '.join(missing_keys)}, "
+            "without which there is no quorum"
+        )
+    remedy = "replace these voters, or put their .key files back and send SIGHUP"
+    log.warning("voters_shut_out", voters=missing_keys, remedy=remedy)
 
 
 def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     """Check a node's files without changing them, and yield the errors that a start would raise.
 
-    Each error comes in a pair after its subject, such as "data" or "credentials".
+    Each item is a pair of a subject, such as "data" or "credentials", and the error.
     """
     try:
         check_formats(settings.data)
@@ -458,10 +527,12 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
         yield "data", error
     except OSError as error:
         yield "data", _unusable_directory(settings.data, error)
+
     try:
-        _check_keys(settings, _read_keys(settings))
+        _check_voter_keys(settings, _read_keys(settings))
     except StartError as error:
         yield "credentials", error
+
     try:
         if settings.map:
             load_secrets(settings.map_secrets)
@@ -470,6 +541,7 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
 
 
 def _read_keys(settings: NodeSettings) -> NodeKeys | None:
+    """Return the node's security keys, or None if it has none. Raise `WrongSettings` if invalid."""
     if settings.credentials is None:
         return None
     try:
@@ -479,74 +551,115 @@ def _read_keys(settings: NodeSettings) -> NodeKeys | None:
 
 
 def _load_keys(settings: NodeSettings) -> NodeKeys | None:
+    """Read the node's security keys, and warn if keys from before a rotation are still accepted."""
     keys = _read_keys(settings)
     if keys is None or settings.credentials is None:
         return None
-    if folders := [str(settings.credentials / folder) for folder in keys.old_folders]:
+
+    if keys.old_folders:
+        folders = [str(settings.credentials / folder) for folder in keys.old_folders]
         remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
         log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
     return keys
 
 
-def _refuse_namesake(settings: NodeSettings, saved: TierMap, keys: CurveKeys | None) -> None:
+def _refuse_duplicate_id(settings: NodeSettings, saved: TierMap, keys: CurveKeys | None) -> None:
     """Raise `StartError` if another process is running with this node's id.
 
     The two would keep replacing each other in the map, or fork the cluster. A duplicate of a new
     voter is refused by the others' Raft workers instead.
     """
-    if where := _namesake_in(saved, settings, keys):
+    # First look at the address that this node has in the tier map on its disk.
+    address = _find_duplicate(saved, settings, keys)
+    if address:
         raise StartError(
-            f"{settings.id} is already running at {where}, and {settings.data} is a copy of its "
+            f"{settings.id} is already running at {address}, and {settings.data} is a copy of its "
             "directory: stop that node first, or give this one an empty --data and another --id"
         )
-    seed = settings.joins_through.partition(",")[0]
-    current = _ask(seed, keys)[1] if seed else TierMap()
-    me = current.member(settings.id)
-    if me and me.state is NodeState.UP and (where := _namesake_in(current, settings, keys)):
+
+    # A joining node also looks at its address in the running cluster's tier map.
+    seed_address, _, _ = settings.joins_through.partition(",")
+    seed = _greet(seed_address, keys) if seed_address else None
+    if seed is None:
+        return
+    member = seed.tier_map.member(settings.id)
+    if member is None or member.state is not NodeState.UP:
+        return
+
+    address = _find_duplicate(seed.tier_map, settings, keys)
+    if address:
         raise StartError(
-            f"{settings.id} is already running at {where}: stop that one first, or give this one "
+            f"{settings.id} is already running at {address}: stop that one first, or give this one "
             "another --id"
         )
 
 
-def _namesake_in(tier_map: TierMap, settings: NodeSettings, keys: CurveKeys | None) -> str:
-    """Return this node's address in the map if another process answers there with its id, or ""."""
-    me = tier_map.member(settings.id)
-    if me is None or me.address == settings.address:
-        return ""
-    node, other_map = _ask(me.address, keys)
-    return me.address if (node, other_map.identity) == (me.id, tier_map.identity) else ""
+def _find_duplicate(
+    tier_map: TierMap, settings: NodeSettings, keys: CurveKeys | None
+) -> str | None:
+    """Return the address at which another process runs with this node's id, or None.
+
+    Only the address that the tier map has for this node is tried.
+    """
+    member = tier_map.member(settings.id)
+    if member is None or member.address == settings.address:
+        return None
+
+    other = _greet(member.address, keys)
+    if other is None:
+        return None
+
+    is_same_cluster = other.tier_map.identity == tier_map.identity
+    if is_same_cluster and other.node == member.id:
+        return member.address
+    return None
 
 
-def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
-    """Return the id and the tier map of the node at this address.
+class _Greeting(NamedTuple):
+    """What a running node says about itself."""
 
-    Both are empty if it does not answer, because a failed check must not block the start.
+    node: str
+    tier_map: TierMap
+
+
+def _greet(address: str, keys: CurveKeys | None) -> _Greeting | None:
+    """Ask the node at this address for its id and its tier map.
+
+    Return None if it gives no valid answer, because a failed check must not block the start.
     """
     with suppress(TierclusterError, ValueError):
-        if isinstance(found := _request(address, Kind.HELLO, Hello(), keys), Welcome):
-            return found.node, decode_map(found.map)
-    return "", TierMap()
+        answer = _request(address, Kind.HELLO, Hello(), keys)
+        if isinstance(answer, Welcome):
+            return _Greeting(answer.node, decode_map(answer.map))
+    return None
 
 
 def _request(
     address: str, kind: Kind, fields: Fields, keys: CurveKeys | None, to: Recipient = ANY_MEMBER
 ) -> Result | None:
     """Send one request to the node at this address, and return its answer; None if none comes."""
-    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields, to=to)
+    request_id = 1  # It is the only request on this connection.
+    client_id = os.urandom(CLIENT_ID_BYTES)
+    request = Request.plain(kind, request_id, client_id, fields, to=to)
+
     context = new_context()
-    until = monotonic() + HELLO_S
-    is_sent = False
+    deadline = monotonic() + REQUEST_TIMEOUT_S
     link = Link(context, address, keys)
+    is_sent = False
     try:
-        while (now := monotonic()) < until and not link.failed_at:
+        while True:
+            now = monotonic()
+            if now >= deadline or link.failed_at:
+                return None
+
             link.read_monitor(now)
-            is_sent = is_sent or link.send(encode_request(request))
+            if not is_sent:  # Sending fails until the connection is established.
+                is_sent = link.send(encode_request(request))
+
             reply = link.receive(now)
-            if reply is not None and reply.rid == request.rid:
+            if reply is not None and reply.rid == request_id:
                 return reply.fields
             wait_for([link], POLL_S)
-        return None
     finally:
         link.close()
         context.term()

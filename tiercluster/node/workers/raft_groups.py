@@ -1,11 +1,14 @@
-"""Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change."""
+"""Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change.
+
+Each set of voters is a *group*, with a Raft log of its own. A *learner* is a node that is about to
+become a voter, and first tests its disk and network.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import accumulate
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -67,38 +70,50 @@ TIER_MAP: Application[MapState] = Application(
 def forget_unfounded(data: Path) -> None:
     """Delete the Raft log of an earlier start that ended before it had created a cluster.
 
-    Such a log holds no map, and no promise to another voter. If it stayed:
+    Such a log holds no tier map, and no promise to another voter. Keeping it would be harmful:
     1. The only voter loses its disk. Started without flags, it creates a log, and is refused.
-    2. It is started with --join, and the members' map names it as their voter.
-    3. It takes the empty log for theirs: it has a quorum, but can never commit their next map.
+    2. It is restarted with --join, and the members' tier map names it as their voter.
+    3. It mistakes the empty log for the cluster's, and can never commit their next map.
 
     Raises:
         OSError: The log cannot be removed, so the node must not start.
     """
-    directory = groups.directory_of(data, 0)
+    directory = groups.directory_of(data, 0)  # of the first group, which founds the cluster
     try:
         commands = groups.founder_commands(directory)
-    except JournalError:  # the Raft worker reports the damage
+    except JournalError:  # The Raft worker will report the damage.
         return
     if commands is None:
         return
-    states = accumulate(commands, _apply_frame, initial=MapState())
-    if not any(state.map.members for state in states):
-        groups.remove_log(directory)
+
+    # Replay the log, to see whether the tier map ever had a member.
+    state = MapState()
+    for command in commands:
+        state = _apply_frame(state, command)
+        if state.map.members:
+            return
+    groups.remove_log(directory)
 
 
-def _known_before(settings: RaftSettings) -> MapState | None:
+def _read_last_known_state(settings: RaftSettings) -> MapState | None:
+    """Return the map state with which this node joined its group of voters.
+
+    Return None if there is none, if it cannot be read, or once the node is admitted as a voter.
+    """
     try:
-        known = groups.known_before(settings.directory)
-        return None if known is None else decode_state(known)
+        encoded_state = groups.known_before(settings.directory)
+        if encoded_state is None:
+            return None
+        return decode_state(encoded_state)
     except (JournalError, ValueError) as error:
         log.error("last_map_not_read", error=str(error))
         return None
 
 
-def _leave(enter: Callable[[], None]) -> None:
+def _give_up_vote(switch_group: Callable[[], None]) -> None:
+    """Switch the Raft files to a group in which this node has no vote, and log any failure."""
     try:
-        enter()
+        switch_group()
     except JournalError as error:
         log.error("old_log_not_removed", error=str(error))
 
@@ -116,7 +131,7 @@ class RaftWorkers:
         process_id: A string unique to this process.
         keys: The node's security keys, if it has any.
         deliver: Receives the events of the current worker. Late events of earlier ones are dropped.
-        flags: The addresses from --peer, which are tried besides those on disk and in the map.
+        configured_peers: The addresses from --peer, tried besides those on disk and in the map.
     """
 
     def __init__(
@@ -125,7 +140,7 @@ class RaftWorkers:
         process_id: str,
         keys: NodeKeys | None,
         deliver: Callable[[ConsensusEvent[Any]], None],
-        flags: Voters = (),
+        configured_peers: Voters = (),
     ) -> None:
         self._settings = settings
         self._process_id = process_id
@@ -133,11 +148,12 @@ class RaftWorkers:
         self.keys = keys
         group = groups.newest_group(settings.data)
         self._participation = groups.Participation(settings.id, group, settings.peers)
+
         self._worker: RaftWorker[MapState] | None = None
         self._learner: Learner | None = None  # while this node is to get a vote
-        self._learners: Voters = ()  # another node that is to get a vote, if any
-        self._earlier: list[_Thread] = []  # stopped, but perhaps hanging in their disk
-        self._flags = flags
+        self._remote_learners: Voters = ()  # another node that is to get a vote, if any
+        self._old_threads: list[_Thread] = []  # stopped, but perhaps hanging in their disk
+        self._configured_peers = configured_peers
 
     def first(self) -> RaftWorker[MapState] | None:
         """Create the Raft worker at the start of the process; None if this node does not vote."""
@@ -145,58 +161,75 @@ class RaftWorkers:
             return None
         self._participation = replace(self._participation, is_voter=True)
         settings = self._raft_settings()
-        known = _known_before(settings)
-        if known is not None:  # it names the members to subscribe at until this one votes
-            self._deliver(Applied(known))
-        return self._make_worker(settings, has_vote=known is None)
+
+        last_known_state = _read_last_known_state(settings)
+        if last_known_state is None:
+            return self._make_worker(settings, has_vote=True)
+
+        # Until this node can vote, it gets its maps from the members that this state names.
+        self._deliver(Applied(last_known_state))
+        return self._make_worker(settings, has_vote=False)
 
     def fits(self, tier_map: TierMap) -> bool:
         return self._participation.fits(tier_map)
 
     def use_map(self, tier_map: TierMap) -> None:
         """Give the Raft worker the voters' addresses, and prepare a pending change of voters."""
-        if tier_map.voters_since != self._participation.group:
+        is_current_group = tier_map.voters_since == self._participation.group
+        if not is_current_group:
             return
+        if self._worker is None:  # This node does not vote, but may have been chosen to.
+            self._update_learner(tier_map)
+            return
+
+        self._worker.use_addresses((*self._configured_peers, *tier_map.raft_voters))
+
+        # Let the node that is about to become a voter, if any, test its connection to this one.
         change = tier_map.voter_change
-        if self._worker is None:
-            self._learn(tier_map)
-            return
-        self._worker.use_addresses((*self._flags, *tier_map.raft_voters))
         learners = ((change.node, change.raft),) if change.learner else ()
-        if learners != self._learners:
-            self._learners = learners
-            self._pass_keys_on()
+        if learners != self._remote_learners:
+            self._remote_learners = learners
+            self._update_worker_keys()
             self._worker.use_learner(change.learner, change.raft)
 
-    def _learn(self, tier_map: TierMap) -> None:
+    def _update_learner(self, tier_map: TierMap) -> None:
+        """Run a `Learner`, which tests the disk and network, while this node is to get a vote."""
         change = tier_map.voter_change
-        if self._learner is not None and self._learner.since == change.since:
+        is_already_running = self._learner is not None and self._learner.since == change.since
+        if is_already_running:
             return
-        wait = self._retire()
-        if change.learner == self._settings.id:
-            self._participation = replace(self._participation, peers=tier_map.raft_voters)
-            self._learner = Learner(self._raft_settings(), change.since, self._deliver, wait)
-            self._learner.start()
 
-    def _retire(self) -> Callable[[], None]:
-        """Forget the stopped Raft worker, or stop the thread that tests if this node could vote.
+        wait_for_old_threads = self._retire_threads()
+        if change.learner != self._settings.id:
+            return
+
+        self._participation = replace(self._participation, peers=tier_map.raft_voters)
+        self._learner = Learner(
+            self._raft_settings(), change.since, self._deliver, wait_for_old_threads
+        )
+        self._learner.start()
+
+    def _retire_threads(self) -> Callable[[], None]:
+        """Stop the learner, and let go of it and of the Raft worker, which is already stopped.
 
         Returns:
             A function that waits until their threads, and all earlier ones, have ended.
         """
         if self._learner is not None:
             self._learner.stop()
-        workers = (*self._earlier, self._worker, self._learner)
-        self._earlier = earlier = [worker for worker in workers if worker and worker.is_alive()]
+
+        threads = (*self._old_threads, self._worker, self._learner)
+        running_threads = [thread for thread in threads if thread and thread.is_alive()]
+        self._old_threads = running_threads
         self._worker = None
         self._learner = None
-        self._learners = ()
+        self._remote_learners = ()
 
-        def wait() -> None:
-            for worker in earlier:
-                worker.join()
+        def wait_for_old_threads() -> None:
+            for thread in running_threads:
+                thread.join()
 
-        return wait
+        return wait_for_old_threads
 
     def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
         """Create the Raft worker for the tier map's new voters. Stop the previous worker first.
@@ -210,44 +243,59 @@ class RaftWorkers:
         Returns:
             The worker, not started yet; None if this node has no vote.
         """
-        wait = self._retire()
-        last = self._participation
-        self._participation = participation = last.after(state.map, self._process_id, had_vote)
-        if not participation.is_voter and not last.is_given_up_by(state.map):
+        wait_for_old_threads = self._retire_threads()
+        previous = self._participation
+        participation = previous.after(state.map, self._process_id, had_vote)
+        self._participation = participation
+        if not participation.is_voter and not previous.is_given_up_by(state.map):
             return None
         settings = self._raft_settings()
 
-        def enter() -> None:
-            wait()
+        def switch_group_on_disk() -> None:
+            wait_for_old_threads()
             # Drop the outcomes, which differ on non-voters; a waiting proposer proposes again.
-            groups.enter(
-                settings, encode_state(replace(state, outcomes=())), participation.may_begin
-            )
+            initial_state = encode_state(replace(state, outcomes=()))
+            groups.enter(settings, initial_state, participation.may_begin)
             groups.forget_earlier(self._settings.data, settings.group)
 
         if participation.is_voter:
-            return self._make_worker(settings, participation.may_begin, enter)
-        leaving = threading.Thread(target=_leave, args=(enter,), name="leaving", daemon=True)
-        leaving.start()
-        self._earlier = [leaving]
+            return self._make_worker(
+                settings, has_vote=participation.may_begin, prepare=switch_group_on_disk
+            )
+
+        # This node has lost its vote, so there is no Raft worker to remove the old log.
+        cleanup_thread = threading.Thread(
+            target=_give_up_vote, args=(switch_group_on_disk,), name="leaving", daemon=True
+        )
+        cleanup_thread.start()
+        self._old_threads = [cleanup_thread]
         return None
 
     def _make_worker(
         self, settings: RaftSettings, has_vote: bool, prepare: Callable[[], None] | None = None
     ) -> RaftWorker[MapState]:
-        def deliver(event: ConsensusEvent[Any]) -> None:
-            if self._worker is worker:
+        """Create a Raft worker, without starting it, and make it the current one.
+
+        ``prepare`` runs in the worker's thread before the worker opens its log.
+        """
+
+        def deliver_if_current(event: ConsensusEvent[Any]) -> None:
+            if self._worker is worker:  # Drop late events from a worker that has been replaced.
                 self._deliver(event)
 
-        application = TIER_MAP.until_succeeded(settings.group)
         worker = RaftWorker(
-            settings, application, deliver, "" if has_vote else NO_VOTE_YET, prepare
+            settings,
+            application=TIER_MAP.until_succeeded(settings.group),
+            deliver=deliver_if_current,
+            no_vote_yet="" if has_vote else NO_VOTE_YET,
+            prepare=prepare,
         )
-        worker.use_addresses(self._flags)
+        worker.use_addresses(self._configured_peers)
         self._worker = worker
         return worker
 
     def _raft_settings(self) -> RaftSettings:
+        """Return the Raft settings for the current group of voters."""
         settings = self._settings
         return RaftSettings(
             node_id=settings.id,
@@ -263,32 +311,53 @@ class RaftWorkers:
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys, also for later Raft workers."""
         self.keys = keys
-        self._pass_keys_on()
+        self._update_worker_keys()
 
-    def _pass_keys_on(self) -> None:
+    def _update_worker_keys(self) -> None:
+        """Give the running Raft worker or learner the keys of the nodes that it must talk to."""
         worker = self._worker or self._learner
-        peers = self._participation.peers
-        if worker and (keys := raft_keys_of(self.keys, (*peers, *self._learners))):
-            worker.use_keys(keys)
+        if worker is None:
+            return
+
+        peers = (*self._participation.peers, *self._remote_learners)
+        raft_keys = raft_keys_of(self.keys, peers)
+        if raft_keys is not None:
+            worker.use_keys(raft_keys)
+
+
+def _assign_key_names(voters: set[str], key_names: set[str]) -> dict[str, str]:
+    """Return the voter that each key identifies, by the key's name.
+
+    The members of a machine share the key of its first member. But Raft recognizes a sender by its
+    key, so a key can stand for only one voter. A voter with a key in its own name takes precedence.
+    """
+    voter_by_key_name = {first_member_of(voter): voter for voter in sorted(voters - key_names)}
+    for voter in voters & key_names:
+        voter_by_key_name[voter] = voter
+    return voter_by_key_name
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
     """Select the keys for a Raft worker, and log each voter that cannot connect for lack of one."""
     if keys is None:
         return None
+
     voters = {node for node, _ in peers}
-    # A machine's members share a key. But a key identifies the sender, so it stands for one voter.
-    own_keys = voters & {node for node, _ in keys.nodes}
-    voter_of = {first_member_of(node): node for node in sorted(voters - own_keys)}
-    voter_of |= {node: node for node in own_keys}
-    known = tuple((voter_of[node], public) for node, public in keys.nodes if node in voter_of)
-    missing = sorted(voters - {node for node, _ in known})
-    for node in missing:
+    voter_by_key_name = _assign_key_names(voters, key_names={name for name, _ in keys.nodes})
+    peer_keys = [
+        (voter_by_key_name[name], public_key)
+        for name, public_key in keys.nodes
+        if name in voter_by_key_name
+    ]
+
+    voters_without_key = voters - {node for node, _ in peer_keys}
+    for node in sorted(voters_without_key):
         log.error(
             "key_not_known",
             node=node,
             remedy=f"unless you have revoked it, copy nodes/{node}.key into the --credentials "
             "directory, then send this process SIGHUP",
         )
-    own = keys.own
-    return RaftKeys(own.public, own.secret, (*known, *((node, NO_KEY) for node in missing)))
+        peer_keys.append((node, NO_KEY))
+
+    return RaftKeys(keys.own.public, keys.own.secret, tuple(peer_keys))

@@ -1,8 +1,9 @@
-"""Tests a future voter's disk and network, before any quorum depends on it.
+"""Tests the disk and network of a node that is about to become a Raft voter (a *learner*).
 
-It writes to its disk, opens its Raft port, and greets the voters. Each answers at the address that
-the map has for the learner, with the keys that the two will use. So an answer proves both ways.
-It needs no log: it subscribes to the map, from which the next log begins (groups.py).
+The test runs before any quorum depends on the node. The learner writes to its disk, opens its Raft
+port, and greets the voters. Each voter answers at the address that the tier map has for the
+learner, with the keys that the two will use, so an answer proves both directions. The learner needs
+no log: it subscribes to the tier map, from which the next log begins (groups.py).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Learner:
         self.since = since
         self._settings = settings
         self._deliver = deliver
-        self._wait = wait
+        self._wait_for_port = wait
         self._reported: LearnerStatus | None = None
         self._stopping = threading.Event()
         self._wire: ZmqWire | None = None
@@ -59,7 +60,8 @@ class Learner:
     def stop(self) -> None:
         """Tell the thread to end, without waiting. `join` waits until the port is free."""
         self._stopping.set()
-        if (wire := self._wire) is not None:
+        wire = self._wire  # The thread may clear the attribute at any moment.
+        if wire is not None:
             wire.wake()
 
     def join(self) -> None:
@@ -69,8 +71,11 @@ class Learner:
         return self._thread.is_alive()
 
     def _run(self) -> None:
+        """Test the disk and then the network until stopped, and start over after a failure."""
+        # Report a problem first, so that it stands if the trial write hangs.
         self._report(LearnerStatus(self.since, problem="its disk has not finished a trial write"))
-        self._wait()
+        self._wait_for_port()
+
         while not self._stopping.is_set():
             try:
                 self._try_disk()
@@ -80,6 +85,7 @@ class Learner:
                 self._stopping.wait(RETRY_S)
 
     def _try_disk(self) -> None:
+        """Write and delete a small file, and raise `JournalError` if that fails."""
         path = self._settings.directory.with_name("raft.trial")
         replace_durably(path, b"trial", self._settings.fsync)
         try:
@@ -88,25 +94,29 @@ class Learner:
             raise cannot_write(path, error) from error
 
     def _greet_voters(self) -> None:
+        """Exchange greetings with the voters until stopped, and report which of them answer."""
         wire = self._wire = ZmqWire(self._settings)
         try:
-            links = self._links(wire)
+            links = self._make_links(wire)
             redial_at = monotonic() + RETRY_S
             while not self._stopping.is_set():
                 links.tick()
                 self._report(LearnerStatus(self.since, links.linked))
                 wire.poll(self._settings.keep_warm_s)
+
+                # A voter refuses our key until it has heard of this node, and ZeroMQ does not retry
+                # after a refusal. Setting the keys again opens new connections.
                 keys = self._settings.keys
-                # ZeroMQ gives up on a voter that refused our key before it had heard of us.
-                is_missed = len(links.linked) < len(self._settings.peers)
-                if keys and is_missed and monotonic() > redial_at:
+                is_voter_missing = len(links.linked) < len(self._settings.peers)
+                if keys and is_voter_missing and monotonic() > redial_at:
                     redial_at = monotonic() + RETRY_S
                     wire.use_keys(keys)
         finally:
             self._wire = None
             wire.close()
 
-    def _links(self, wire: ZmqWire) -> Links:
+    def _make_links(self, wire: ZmqWire) -> Links:
+        """Create the `Links` that greet the voters over ``wire``, without taking part in Raft."""
         settings = self._settings
         links = Links(
             node_id=settings.node_id,
@@ -119,10 +129,13 @@ class Learner:
             keep_warm_s=settings.keep_warm_s,
             link_timeout_s=settings.link_timeout_s,
         )
-        links.status = lambda: OwnStatus(0, 0, 0, "")
+
+        # A learner has no log, so it reports an empty one, and ignores the voters' progress.
+        links.status = lambda: OwnStatus(term=0, last_index=0, applied=0, digest="")
         links.on_hello = lambda peer, hello: None
         links.on_successor = lambda peer: None
         links.on_new_session = lambda: None
+
         wire.deliver = links.receive
         return links
 

@@ -66,16 +66,20 @@ class ZmqWire:
         self.denied = 0
         self.idle_until = -math.inf
         self._node_id = settings.node_id
+        self._keys = settings.keys
+        self._peer_by_key = _index_peers_by_key(settings.keys)
+
         self._peers = dict(settings.peers)
         self._other_addresses: tuple[tuple[str, str], ...] = ()  # more addresses of peers
         self._advertised: dict[str, str] = {}  # the address in each peer's last hello
         self._advertised_at: dict[str, float] = {}
-        self._learner = ("", "")
-        self._keys = settings.keys
-        self._by_key = _by_key(settings.keys)
-        self._woken, self._waker = os.pipe()
-        os.set_blocking(self._woken, False)
-        os.set_blocking(self._waker, False)
+        self._learner: str | None = None  # the peer that is not a voter yet
+
+        # Other threads interrupt `poll` by writing to this pipe.
+        self._wake_read_fd, self._wake_write_fd = os.pipe()
+        os.set_blocking(self._wake_read_fd, False)
+        os.set_blocking(self._wake_write_fd, False)
+
         self._context = zmq.Context()
         try:
             self._zap = self._open_zap() if settings.keys else None
@@ -84,14 +88,15 @@ class ZmqWire:
             self._port = Listener(self._listener, settings.raft_address)
             self._port.bind()
             self._dialers = {
-                peer: Dialer(self._opener(), address, self._keys_of(peer))
+                peer: Dialer(self._make_opener(), address, self._keys_of(peer))
                 for peer, address in settings.peers
             }
         except zmq.ZMQError as error:
             self.close()
             raise JournalError(f"cannot listen on {settings.raft_address}: {error}") from error
+
         self._poller = zmq.Poller()
-        for source in (self._listener, self._zap, self._woken, self._connections.monitor):
+        for source in (self._listener, self._zap, self._wake_read_fd, self._connections.monitor):
             if source is not None:
                 self._poller.register(source, zmq.POLLIN)
 
@@ -100,98 +105,112 @@ class ZmqWire:
 
     def reconnect(self, peer: str) -> None:
         """Resolve a peer's address again, because its messages have reached another node."""
-        # If two peers that hear each other both went through their addresses in turn, they might
-        # never be right at the same time.
-        is_current = monotonic() < self._advertised_at.get(peer, -math.inf) + ADVERTISED_S
-        self._dialers[peer].reconnect(preferred=self._advertised[peer] if is_current else None)
+        # Prefer the address that the peer has recently announced. If two peers both just cycled
+        # through each other's addresses, they might never be right at the same time.
+        advertised_at = self._advertised_at.get(peer, -math.inf)
+        is_recent = monotonic() < advertised_at + ADVERTISED_S
+        preferred_address = self._advertised[peer] if is_recent else None
+        self._dialers[peer].reconnect(preferred=preferred_address)
 
     def on_advertised(self, peer: str, address: str) -> None:
         """Add the address that a peer has announced to those at which it is dialled."""
         self._advertised_at[peer] = monotonic()
         if self._advertised.get(peer) != address:
             self._advertised[peer] = address
-            self._dial(peer)
+            self._update_addresses(peer)
 
     def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
         """Set further addresses at which to dial the peers, as pairs of an id and an address."""
         if addresses != self._other_addresses:
             self._other_addresses = addresses
             for peer in self._peers:
-                self._dial(peer)
+                self._update_addresses(peer)
 
     def use_learner(self, node: str, address: str) -> None:
         """Connect to a node that is about to become a Raft voter, so that it can test the network.
 
         The connection to the previous such node is closed. An empty ``node`` only closes it.
         """
-        if (node, address) == self._learner:
+        if node == self._learner and address == self._peers[node]:
             return
-        if last := self._learner[0]:
-            del self._peers[last]
-            self._dialers.pop(last).close()
-        self._learner = ("", "")
-        if node and node not in self._peers and _is_address(address):
-            self._learner = (node, address)
-            self._peers[node] = address
-            self._dialers[node] = Dialer(self._opener(), address, self._keys_of(node))
 
-    def _dial(self, peer: str) -> None:
+        if self._learner is not None:
+            del self._peers[self._learner]
+            self._dialers.pop(self._learner).close()
+            self._learner = None
+
+        if node and node not in self._peers and _is_address(address):
+            self._learner = node
+            self._peers[node] = address
+            self._dialers[node] = Dialer(self._make_opener(), address, self._keys_of(node))
+
+    def _update_addresses(self, peer: str) -> None:
         """Connect to a peer at all its known addresses, because any of them may be outdated.
 
         They come from the settings, the tier map, and the peer's own handshake messages.
         """
-        given = (address for node, address in self._other_addresses if node == peer)
-        others = filter(_is_address, (*given, self._advertised.get(peer, "")))
-        self._dialers[peer].use_addresses((self._peers[peer], *others))
+        candidates = [address for node, address in self._other_addresses if node == peer]
+        candidates.append(self._advertised.get(peer, ""))
+        valid_addresses = [address for address in candidates if _is_address(address)]
+        self._dialers[peer].use_addresses((self._peers[peer], *valid_addresses))
 
     def use_keys(self, keys: RaftKeys) -> None:
         """Accept exactly the keys of these peers from now on, and present our new key."""
-        shown, self._keys = self._keys, keys
-        self._by_key = _by_key(keys)
-        if shown is not None and shown.public != keys.public:
+        old_keys = self._keys
+        self._keys = keys
+        self._peer_by_key = _index_peers_by_key(keys)
+
+        if old_keys is not None and old_keys.public != keys.public:
             self._port.show(keys.public, keys.secret)
+
         for peer, dialer in self._dialers.items():
-            dialer.renew(self._opener(), self._keys_of(peer))
+            dialer.renew(self._make_opener(), self._keys_of(peer))
 
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
         self._port.mend()
+
         self.idle_until = monotonic() + timeout_s
         ready = self._poller.poll(max(0, math.ceil(timeout_s * 1000)))
         self.idle_until = monotonic()
 
         for source, _ in ready:
-            if source == self._woken:
-                self._unwake()
+            if source == self._wake_read_fd:
+                self._clear_wake_ups()
             elif self._zap is not None and source is self._zap:
                 self._authenticate(self._zap)
             elif source is self._connections.monitor:
                 self._connections.read_monitor()
             else:
-                self._drain()
+                self._deliver_messages()
 
     def wake(self) -> None:
         """Make ``poll`` return; from any thread."""
         with contextlib.suppress(BlockingIOError, OSError):  # awake already, or closed
-            os.write(self._waker, b"w")
+            os.write(self._wake_write_fd, b"w")
 
     def close(self) -> None:
         self._context.destroy(linger=0)
-        os.close(self._woken)
-        waker, self._waker = self._waker, -1
-        os.close(waker)
+        os.close(self._wake_read_fd)
+
+        # Invalidate the descriptor first, so that a later `wake` cannot write to a reused one.
+        write_fd = self._wake_write_fd
+        self._wake_write_fd = -1
+        os.close(write_fd)
 
     # --- sockets ----------------------------------------------------------------------------------
 
     def _open_zap(self) -> zmq.Socket[bytes]:
-        # It must exist before the listener: without it ZeroMQ accepts every key.
+        """Open the socket on which ZeroMQ asks whether to accept a key (the ZAP protocol)."""
+        # This socket must exist before the listener: without it ZeroMQ accepts every key.
         zap = self._context.socket(zmq.REP)
         zap.linger = 0
         zap.bind("inproc://zeromq.zap.01")
         return zap
 
     def _open_listener(self) -> zmq.Socket[bytes]:
-        listener = self._socket(zmq.DEALER, self._keys)
+        """Create the socket that receives all peers' messages, without binding it."""
+        listener = self._new_socket(zmq.DEALER, self._keys)
         listener.handshake_ivl = HANDSHAKE_MS
         # Losing a connection whose queue is full aborts the process (`node/workers/peer_links.py`).
         listener.rcvhwm = MAX_UNREAD
@@ -201,29 +220,32 @@ class ZmqWire:
         return listener
 
     def _keys_of(self, peer: str) -> tuple[bytes | None, ...]:
-        """Return the public keys that this peer may present."""
-        return (
-            tuple(key for node, key in self._keys.peers if node == peer) if self._keys else (None,)
-        )
+        """Return the public keys that this peer may present, or ``(None,)`` without encryption."""
+        if self._keys is None:
+            return (None,)
+        return tuple(key for node, key in self._keys.peers if node == peer)
 
-    def _opener(self) -> Open:
+    def _make_opener(self) -> Open:
+        """Return a function that opens a socket for sending to a peer, with the current keys."""
         keys = self._keys
 
         def open_dialer(way: Way) -> zmq.Socket[bytes]:
-            dialer = self._socket(zmq.DEALER, keys)
+            dialer = self._new_socket(zmq.DEALER, keys)
             dialer.rcvhwm = 1  # answers arrive at the listener
             dialer.maxmsgsize = MAX_UNREAD_BYTES
             dialer.heartbeat_ivl = HEARTBEAT_MS
             dialer.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
+
             if way.server is not None:
                 dialer.curve_serverkey = way.server
-            else:
+            else:  # Without keys, the peer recognizes this node by its routing id.
                 dialer.routing_id = self._node_id.encode()
             return dial(dialer, way)
 
         return open_dialer
 
-    def _socket(self, kind: int, keys: RaftKeys | None) -> zmq.Socket[bytes]:
+    def _new_socket(self, kind: int, keys: RaftKeys | None) -> zmq.Socket[bytes]:
+        """Create a socket with the transport's limits, and with this node's key pair if any."""
         socket = self._context.socket(kind)
         socket.linger = 0
         socket.sndhwm = socket.rcvhwm = MAX_QUEUED
@@ -235,48 +257,62 @@ class ZmqWire:
 
     # --- receiving --------------------------------------------------------------------------------
 
-    def _drain(self) -> None:
+    def _deliver_messages(self) -> None:
+        """Pass a limited number of received messages to ``deliver``, if they come from peers."""
         for _ in range(MAX_DRAINED):
             try:
                 frames = self._listener.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return
-            sender = self._sender(frames)
-            if sender in self._peers:
+
+            sender = self._identify_sender(frames)
+            if sender is not None and sender in self._peers:
                 self.deliver(sender, frames[0].bytes)
-            elif self._keys:  # its key was revoked, or its messages are malformed
+            elif self._keys:  # The sender's key was revoked, or its message is malformed.
                 self._connections.shut(source_of(frames[-1]))
 
-    def _sender(self, frames: list[zmq.Frame]) -> str:
-        """Return the id of the peer that sent a message, or "" if it is unknown.
+    def _identify_sender(self, frames: list[zmq.Frame]) -> str | None:
+        """Return the id of the peer that sent a message; None if it is unknown or malformed.
 
-        With keys the connection has proven that id. Without keys it is only a claim.
+        With keys, the connection has proven that id. Without keys, the id is only a claim.
         """
         if len(frames) != 1:
-            return ""
+            return None
+        frame = frames[0]
+
         try:
             if not self._keys:
-                return str(frames[0].get("Identity"))
-            return self._by_key.get(str(frames[0].get("User-Id")).encode(), "")
+                return str(frame.get("Identity"))  # the connection's routing id
+            public_key = str(frame.get("User-Id")).encode()  # as set by `_authenticate`
         except (zmq.ZMQError, UnicodeDecodeError):
-            return ""
+            return None
+        return self._peer_by_key.get(public_key)
 
     def _authenticate(self, zap: zmq.Socket[bytes]) -> None:
-        """Answer one ZAP request (RFC 27): exactly the keys of the peers are accepted."""
-        version, request, _domain, _address, _identity, mechanism, *credentials = (
-            zap.recv_multipart()
-        )
-        key = z85.encode(credentials[0]) if mechanism == b"CURVE" and credentials else b""
-        is_known = version == ZAP_VERSION and key in self._by_key
-        if not is_known:
+        """Answer ZeroMQ's question whether to accept a connection: only peers' keys are accepted.
+
+        The format of the request and the reply is that of ZAP (ZeroMQ's RFC 27).
+        """
+        request = zap.recv_multipart()
+        version, request_id, _domain, _address, _identity, mechanism, *credentials = request
+        has_key = mechanism == b"CURVE" and credentials
+        key = z85.encode(credentials[0]) if has_key else b""
+
+        if version == ZAP_VERSION and key in self._peer_by_key:
+            status = ZAP_OK
+            user_id = key
+        else:
             self.denied += 1
             log.warning("a connection with an unknown key was refused")
-        status, user = (ZAP_OK, key) if is_known else (ZAP_DENIED, b"")
-        zap.send_multipart([ZAP_VERSION, request, status, b"", user, b""])
+            status = ZAP_DENIED
+            user_id = b""
 
-    def _unwake(self) -> None:
+        status_text = metadata = b""
+        zap.send_multipart([ZAP_VERSION, request_id, status, status_text, user_id, metadata])
+
+    def _clear_wake_ups(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            while os.read(self._woken, 4096):
+            while os.read(self._wake_read_fd, 4096):
                 pass
 
 
@@ -284,12 +320,17 @@ def _is_address(text: str) -> bool:
     """Return whether the text is a HOST:PORT to which ZeroMQ can connect without raising."""
     try:
         host, _ = split(text)
-        if len(versions(text)) == 1:
-            ip_address(host)
+        is_ip_literal = len(versions(text)) == 1  # A host name could be IPv4 or IPv6.
+        if is_ip_literal:
+            ip_address(host)  # Raises ValueError if the address is malformed.
     except ValueError:
         return False
-    return not is_wildcard(host) and "%" not in host
+
+    has_ipv6_zone = "%" in host
+    return not is_wildcard(host) and not has_ipv6_zone
 
 
-def _by_key(keys: RaftKeys | None) -> dict[bytes, str]:
-    return {key: node for node, key in keys.peers} if keys else {}
+def _index_peers_by_key(keys: RaftKeys | None) -> dict[bytes, str]:
+    if keys is None:
+        return {}
+    return {key: node for node, key in keys.peers}

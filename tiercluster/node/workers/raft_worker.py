@@ -1,8 +1,9 @@
-"""The Raft worker: the thread that runs this node's member of one group of voters.
+"""The thread that runs this node's member of the Raft group, which replicates the tier map.
 
 Proposals and barriers come in from the control thread and wake the loop; results go out as events.
-If the disk fails, or the member can no longer trust its state for another reason, it is closed, and
-another is opened after a pause. The node runs on without it. `RaftDriver` makes the decisions.
+If the disk fails, or the member can no longer trust its state for another reason, the member is
+closed, and a new one is opened after a pause. The node keeps running meanwhile. `RaftDriver` makes
+the decisions.
 """
 
 from __future__ import annotations
@@ -55,12 +56,15 @@ class RaftWorker(Generic[S]):
         self._deliver = deliver
         self._prepare = prepare
         self._driver = RaftDriver(settings, application, time.time_ns(), no_vote_yet)
-        self._lock = threading.Lock()  # of the driver's proposals
+
+        # Other threads leave their requests here, for the worker's thread to pick up.
+        self._lock = threading.Lock()  # guards the driver's queue of proposals
         self._barrier_ids: deque[str] = deque()
         self._stopping = threading.Event()
-        self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # the newest
+        self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # only the newest keys matter
         self._addresses: tuple[tuple[str, str], ...] = ()
-        self._learner = ("", "")
+        self._learner = ("", "")  # the id and address of a future voter, replaced together
+
         self._wire: ZmqWire | None = None
         self._ticked_at = monotonic()
         self._thread = threading.Thread(
@@ -70,6 +74,7 @@ class RaftWorker(Generic[S]):
     # --- from any thread --------------------------------------------------------------------------
 
     def start(self) -> None:
+        """Start the thread, after reporting it if the member cannot vote yet."""
         if self._driver.sick:
             self._deliver(Sick(self._driver.sick))
         self._thread.start()
@@ -82,9 +87,9 @@ class RaftWorker(Generic[S]):
             True does not mean committed: check the applied state, and propose again if need be.
         """
         with self._lock:
-            is_taken = self._driver.propose(frame, monotonic())
+            is_accepted = self._driver.propose(frame, monotonic())
         self._wake()
-        return is_taken
+        return is_accepted
 
     def barrier(self, barrier_id: str) -> None:
         """Request a `BarrierDone` event for when this node has applied all earlier Raft commits.
@@ -131,8 +136,10 @@ class RaftWorker(Generic[S]):
     @property
     def stalled_s(self) -> float:
         """For how long the loop has been busy with its current turn, for a watchdog."""
+        busy_since = self._ticked_at
         wire = self._wire
-        busy_since = self._ticked_at if wire is None else max(self._ticked_at, wire.idle_until)
+        if wire is not None:  # Waiting for messages does not count as being busy.
+            busy_since = max(busy_since, wire.idle_until)
         return max(monotonic() - busy_since, 0.0)
 
     def _wake(self) -> None:
@@ -143,21 +150,26 @@ class RaftWorker(Generic[S]):
     # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Run a Raft member until stopped. After a failure, pause and open a new member."""
         while not self._stopping.is_set():
-            started = monotonic()
+            started_at = monotonic()
             try:
                 self.prepare()
                 self._run_member()
-            except DigestError as error:
+            except DigestError as error:  # This member's state differs from the cluster's.
                 self._on_failure(str(error))
-                self._set_aside()
+                self._set_directory_aside()
             except JournalError as error:
                 self._on_failure(str(error))
-            except Exception as error:  # log it, stop voting, try again
+            except Exception as error:  # a bug: log it, stop voting, and try again
                 log.critical("the Raft worker failed", exc_info=True)
                 self._on_failure(f"internal error: {error!r}")
-            self._rest(self._driver.next_pause_s(monotonic() - started))
-        self._pass_barriers_on()
+
+            uptime_s = monotonic() - started_at
+            self._pause(self._driver.next_pause_s(uptime_s))
+
+        # Fail all remaining barriers, so that nobody waits for them forever.
+        self._submit_barriers()
         self._deliver_all(self._driver.expire_barriers(math.inf))
 
     def prepare(self) -> None:
@@ -167,7 +179,8 @@ class RaftWorker(Generic[S]):
             self._prepare = None
 
     def _run_member(self) -> None:
-        self._renew_keys()
+        """Open a Raft member, and run it until the worker is stopped or the member raises."""
+        self._apply_new_keys()
         member: RaftMember[S] = RaftMember(
             self.settings,
             self._application,
@@ -176,16 +189,14 @@ class RaftWorker(Generic[S]):
             session=time.time_ns(),
             was_sick=bool(self._driver.sick),
         )
+
         try:
-            # It is called after entries were applied, and before the tick waits for messages.
-            member.consensus.addOnTickCallback(lambda: self._publish(member))
+            # The callback runs after entries are applied, and before the tick waits for messages.
+            member.consensus.addOnTickCallback(lambda: self._publish_events(member))
             while not self._stopping.is_set():
-                self._renew_keys()
-                self._submit(member)
-                if self._wire is not None:
-                    self._wire.use_addresses(self._addresses)
-                    member.links.learner, address = self._learner
-                    self._wire.use_learner(member.links.learner, address)
+                self._apply_new_keys()
+                self._submit_proposals(member)
+                self._update_peers(member)
                 member.tick(self._driver.wait_s)
                 self._ticked_at = monotonic()
         finally:
@@ -193,45 +204,61 @@ class RaftWorker(Generic[S]):
             self._wire = None
             member.close()
 
+    def _update_peers(self, member: RaftMember[S]) -> None:
+        """Give the transport the latest addresses of the peers and of a future voter, if any."""
+        if self._wire is None:
+            return
+        self._wire.use_addresses(self._addresses)
+
+        learner_id, learner_address = self._learner
+        member.links.learner = learner_id
+        self._wire.use_learner(learner_id, learner_address)
+
     def _open_wire(self, settings: RaftSettings) -> ZmqWire:
         self._wire = ZmqWire(settings)
         return self._wire
 
-    def _renew_keys(self) -> None:
+    def _apply_new_keys(self) -> None:
+        """Switch to the keys that another thread has passed to `use_keys`, if any."""
         while self._new_keys:
             keys = self._new_keys.popleft()
             self.settings = replace(self.settings, keys=keys)
             if self._wire is not None:
                 self._wire.use_keys(keys)
 
-    def _submit(self, member: RaftMember[S]) -> None:
-        self._pass_barriers_on()
+    def _submit_proposals(self, member: RaftMember[S]) -> None:
+        """Propose the queued commands and barriers, and fail the barriers that have timed out."""
+        self._submit_barriers()
         with self._lock:
             entries = self._driver.due_entries(member.can_propose, monotonic())
         for entry in entries:
             member.propose(entry)
         self._deliver_all(self._driver.expire_barriers(monotonic()))
 
-    def _pass_barriers_on(self) -> None:
+    def _submit_barriers(self) -> None:
+        """Hand the barriers that other threads have requested to the driver."""
         while self._barrier_ids:
             self._driver.barrier(self._barrier_ids.popleft(), monotonic())
 
-    def _publish(self, member: RaftMember[S]) -> None:
-        problem = self._driver.sick
+    def _publish_events(self, member: RaftMember[S]) -> None:
+        """Deliver the events of the last Raft tick, and log if the member can vote again."""
+        previous_problem = self._driver.sick
         events = self._driver.after_tick(member, monotonic())
-        if problem and not self._driver.sick:
-            log.warning("voting again; the problem was: %s", problem)
+        has_recovered = previous_problem and not self._driver.sick
+        if has_recovered:
+            log.warning("voting again; the problem was: %s", previous_problem)
         self._deliver_all(events)
 
     def _on_failure(self, reason: str) -> None:
-        is_new = reason != self._driver.sick
+        """Report that the member has stopped voting. A repeated reason is not logged again."""
+        is_new_reason = reason != self._driver.sick
         with self._lock:
             events = self._driver.on_failure(reason)
-        if is_new:
+        if is_new_reason:
             log.error("stopped voting: %s", reason)
         self._deliver_all(events)
 
-    def _set_aside(self) -> None:
+    def _set_directory_aside(self) -> None:
         """Rename the Raft directory after this member's state has diverged from the cluster's.
 
         It is kept as ``NAME.differs-TIME``, for an operator to examine.
@@ -242,12 +269,13 @@ class RaftWorker(Generic[S]):
         except OSError as error:
             log.error("cannot set %s aside: %s", directory, error)
 
-    def _rest(self, pause_s: float) -> None:
-        end = monotonic() + pause_s
-        self._ticked_at = end  # a pause is not a stall
-        while not self._stopping.is_set() and monotonic() < end:
+    def _pause(self, pause_s: float) -> None:
+        """Sleep for ``pause_s`` or until stopped, and meanwhile fail the barriers that time out."""
+        resume_at = monotonic() + pause_s
+        self._ticked_at = resume_at  # A pause does not count as a stall.
+        while not self._stopping.is_set() and monotonic() < resume_at:
             self._stopping.wait(min(self.settings.barrier_retry_s, pause_s))
-            self._pass_barriers_on()
+            self._submit_barriers()
             self._deliver_all(self._driver.expire_barriers(monotonic()))
 
     def _deliver_all(self, events: Iterable[ConsensusEvent[S]]) -> None:

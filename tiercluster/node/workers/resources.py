@@ -8,16 +8,17 @@ from tiercluster.platforms.processes import open_file_limit, raise_open_file_lim
 
 SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet closed
 MAX_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
-SURPLUS = 64  # connections accepted beyond the limit, only to be told so
+SURPLUS_CONNECTIONS = 64  # connections accepted beyond the limit, only to be told so
 REMEDY = "allow this process more open files: ulimit -n, or LimitNOFILE= in its systemd unit"
 MIN_DISK_BYTES = 256 * MiB
 MAX_DISK_BYTES = 16 * 1024 * MiB
-DISK_SHARE = 4
+DISK_SHARE = 4  # by default, the cold tier takes a quarter of the free space
 
 
 def default_disk_bytes(free_bytes: int) -> int:
     """Return the default size of a new cold tier on a file system with this much free space."""
-    return min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
+    share_mib = free_bytes // DISK_SHARE // MiB
+    return min(max(share_mib * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
 
 
 def raise_limit() -> None:
@@ -26,15 +27,16 @@ def raise_limit() -> None:
 
 
 def client_connection_table() -> ConnectionTable:
-    """Return the connection limit of the client port, which leaves room for the direct port."""
-    limit = _limit() - tcp_places()
-    return ConnectionTable(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
+    """Return the client port's connection table, whose limit leaves room for the direct port."""
+    descriptors = _descriptor_limit() - direct_connection_limit()
+    connection_limit = max(descriptors - SPARE_DESCRIPTORS, descriptors // 2)
+    return ConnectionTable(connection_limit, SURPLUS_CONNECTIONS)
 
 
-def tcp_places() -> int:
+def direct_connection_limit() -> int:
     """Return how many connections the direct port may have open at once."""
-    return _limit() // 4
+    return _descriptor_limit() // 4
 
 
-def _limit() -> int:
+def _descriptor_limit() -> int:
     return open_file_limit() or MAX_DESCRIPTORS

@@ -1,8 +1,8 @@
-"""The file ``cluster`` in a node's data directory, and the thread that writes it.
+"""The file in which a node saves its last tier map, and the thread that writes that file.
 
-It holds the node's id and the last tier map that the node applied, with its events.
-`node/control/identity.py` says what follows from them. The file may lag behind the node, and a node
-can run without it.
+The file is named ``cluster``, and is in the data directory. It holds the node's id and the last
+tier map that the node applied, with its events. `node/control/identity.py` says what follows from
+them. The file may lag behind the node, and a node can run without it.
 """
 
 from __future__ import annotations
@@ -24,30 +24,33 @@ NAME = "cluster"
 MAGIC = b"tcC1"
 PAUSE_S = 0.2  # after a write: a failover commits many versions, and Raft needs the same disk
 RETRY_S = 5.0  # after a write has failed
-CLOSE_S = 2.0  # the longest that a stop waits for the disk
+CLOSE_TIMEOUT_S = 2.0  # the longest that a stop waits for the disk
 
 log = structlog.get_logger("tiercluster.node")
 
 
 def examine(data: Path) -> DataFound:
     """Read what a data directory says about its cluster. Damage is reported, not raised."""
-    group = groups.newest_group(data)
-    peers = None
     damage = ""
+    group = groups.newest_group(data)  # the newest set of voters that has a Raft directory
     try:
         peers = groups.peers_of(data, group)
     except JournalError:
+        peers = None
         damage = f"{groups.directory_of(data, group)} is damaged"
+
     try:
-        owner, saved = _read(data / NAME)
+        owner, saved_state = _read_saved_map(data / NAME)
     except (JournalError, ValueError):
         owner = ""
-        saved = NO_STATE
+        saved_state = NO_STATE
         damage = f"{data / NAME} is damaged"
-    return DataFound(saved, owner, group, peers, damage)
+
+    return DataFound(saved=saved_state, owner=owner, group=group, peers=peers, damage=damage)
 
 
-def _read(path: Path) -> tuple[str, MapState]:
+def _read_saved_map(path: Path) -> tuple[str, MapState]:
+    """Return the id of the node that wrote the file, and its map; both empty without a file."""
     content = read_file(path, MAX_STATE_BYTES)
     if content is None:
         return "", NO_STATE
@@ -86,23 +89,29 @@ class MapSaver:
             self._wake.set()
 
     def close(self) -> None:
-        """Write the last tier map, unless that takes longer than CLOSE_S."""
+        """Write the last tier map, unless that takes longer than CLOSE_TIMEOUT_S."""
         self._closing.set()
         self._wake.set()
-        self._thread.join(CLOSE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        is_last = False
-        while not is_last:
-            self._wake.wait(RETRY_S if self._has_failed else None)
+        """Write the newest tier map whenever it changes, and one last time on `close`."""
+        is_final_write = False
+        while not is_final_write:
+            timeout_s = RETRY_S if self._has_failed else None
+            self._wake.wait(timeout_s)
             self._wake.clear()
-            is_last = self._closing.is_set()
+
+            # Check this before writing, so that a map saved just before `close` is not missed.
+            is_final_write = self._closing.is_set()
             self._write(self._newest)
             self._closing.wait(PAUSE_S)
 
     def _write(self, state: MapState) -> None:
+        """Write a tier map unless it is empty or already on disk, and warn once if that fails."""
         if not state.map.members or state.map.digest == self._written.map.digest:
             return
+
         content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
         try:
             replace_file(self._path, seal(MAGIC, content), mode=0o600)

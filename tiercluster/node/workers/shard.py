@@ -54,9 +54,9 @@ from .memory_watch import MemoryWatch
 from .missed_changes_file import save_missed_changes
 from .peer_links import PeerLinks
 from .poller import Poller
-from .resources import tcp_places
+from .resources import direct_connection_limit
 
-SOCKETS = 4 * MAX_MEMBERS  # a link has several while it reconnects; ZeroMQ's default is 1,023
+MAX_SOCKETS = 4 * MAX_MEMBERS  # a reconnecting link has several; ZeroMQ's default is 1,023
 ORDERS_LIMIT = 10_000
 COLD_TIMEOUT_S = 1.0  # for the cold process to end with the node
 _HELLO = Kind.HELLO
@@ -81,24 +81,27 @@ class ShardWorker:
         self._settings = settings
         self._has_keys = keys is not None
         self._needs_trailers = self._has_keys and settings.memory.size_bytes is not None
+        self._credentials: Mapping[bytes, Credential] = {}
         self._tell_control = tell_control
         self._missed_changes = missed_changes
         self._had_missed_changes = bool(missed_changes)
+
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
-        self._context.set(zmq.MAX_SOCKETS, SOCKETS)
+        self._context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
         self._poller = poller = Poller()
         poller.register(self.orders)
-        self._ready: dict[Any, int] = {}  # in this turn
+        self._ready: dict[Any, int] = {}  # the poller's events in the current turn
+
         self._cold = ColdProcess(settings.cold_directory, poller, settings.data, settings.id)
-        self._cold.launch()  # the join waits for it, so let it load while the rest is set up
+        self._cold.launch()  # Joining the cluster waits for the disk process, so start it early.
         self.tell_cold = self._cold.tell
+
         self._core = core = ShardCore(settings, process_id, monotonic())
         counters = core.reports.counters
         step = partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
-        self._credentials: Mapping[bytes, Credential] = {}
         access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(
             core=core,
@@ -111,38 +114,45 @@ class ShardWorker:
             memory=settings.memory,
         )
         self._clients.on_request = loop.frames_received
-        count_bad_reply = partial(core.reports.count, "bad_replies")
+
         self._peers = PeerLinks(
-            self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
+            self._context,
+            poller,
+            node=settings.id,
+            keys=keys,
+            on_reply=loop.reply_received,
+            on_bad_reply=partial(core.reports.count, "bad_replies"),
         )
+
         self._direct = DirectPort(
             poller,
             serve=loop.frames_received,
-            limit=tcp_places(),
+            limit=direct_connection_limit(),
             counters=counters,
             answers=self._clients.unread_answers,
             keys=keys,
             memory=settings.memory,
         )
         self._direct.on_arriving = loop.frames_arriving
-        self._direct.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
-        self._direct_port = 0  # its number
-        self._offered_port = 0  # the same, or 0 while it is not offered
+        self._direct.on_channel = self._on_channel_arrived
+        self._direct_port_number = 0  # set by `bind`
+        self._offered_port = 0  # what clients are told: that number, or 0 while there is no room
+
         if keys is not None:
             self._use_rights(keys.restrictions)
-            self._report_keys(keys)
-            self.orders.tell(self._admit(keys))
+            self._update_key_counters(keys)
+            self.orders.tell(self._update_credentials(keys))
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
     def bind(self) -> None:
-        """Bind the ports; zmq.ZMQError or OSError if that fails."""
+        """Bind the client and direct ports; raise `zmq.ZMQError` or `OSError` on failure."""
         self._clients.listener.bind()
-        direct = self._direct
-        settings = self._settings
-        self._direct_port = (
-            direct.listen(settings.direct) if settings.direct else direct.listen(settings.listen, 0)
-        )
-        self._offer(self._direct_port)
+        if self._settings.direct:
+            self._direct_port_number = self._direct.listen(self._settings.direct)
+        else:  # Use any free port on the client port's host.
+            self._direct_port_number = self._direct.listen(self._settings.listen, port=0)
+
+        self._offer_direct_port(self._direct_port_number)
         self._offer_channels()
 
     def start(self) -> None:
@@ -154,6 +164,7 @@ class ShardWorker:
     # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Serve requests until stopped, then close everything and tell the control thread."""
         failure = None
         try:
             self._turn_until_stopped()
@@ -165,42 +176,56 @@ class ShardWorker:
             self.tell_control(ShardStopped(failure))
 
     def _turn_until_stopped(self) -> None:
+        """Wait for input or the next timer and run one turn of the loop, until the core stops."""
+        # Hot path: the loop below runs for every request, so it works with local names.
         core = self._core
         loop = self._loop
         cold = self._cold
         direct = self._direct
-        orders = self.orders.fileno()
-        links = self._peers.receivers.keys()
-        router = self._clients.socket
-        monitor = self._clients.connections.monitor
-        memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
-        loop.start(boot_id(), is_cold_starting=True, missed_changes=self._missed_changes)
-        self._missed_changes = b""  # they are as large as the index
-        while not core.is_stopped:
-            due = direct.due
-            if memory.due < due:
-                due = memory.due
-            self._ready = ready = self._poller.wait(loop.pause_s(due))
-            if monitor in ready:
-                self._count_connections()
-            loop.turn(
-                orders in ready or cold.descriptor in ready,
-                () if links.isdisjoint(ready) else self._ready_peers(),
-                self._clients.receive if router in ready else None,
-            )
-            if monotonic() >= memory.due:
-                memory.turn()
+        orders_fd = self.orders.fileno()
+        peer_sockets = self._peers.receivers.keys()  # a live view, which follows the connections
+        client_socket = self._clients.socket
+        connection_monitor = self._clients.connections.monitor
+        memory_watch = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
 
-    def _ready_peers(self) -> list[Receive]:
+        loop.start(boot_id(), is_cold_starting=True, missed_changes=self._missed_changes)
+        self._missed_changes = b""  # Free their memory: they can be as large as the index.
+
+        while not core.is_stopped:
+            wake_at = direct.due
+            if memory_watch.due < wake_at:
+                wake_at = memory_watch.due
+            self._ready = ready = self._poller.wait(loop.pause_s(wake_at))
+
+            if connection_monitor in ready:
+                self._count_connections()
+
+            has_worker_messages = orders_fd in ready or cold.descriptor in ready
+            peer_receivers = () if peer_sockets.isdisjoint(ready) else self._ready_peer_receivers()
+            client_receiver = self._clients.receive if client_socket in ready else None
+            loop.turn(has_worker_messages, peer_receivers, client_receiver)
+
+            if monotonic() >= memory_watch.due:
+                memory_watch.turn()
+
+    def _ready_peer_receivers(self) -> list[Receive]:
+        """Return the functions that read from those peer sockets that are ready in this turn."""
+        # Hot path: this runs for every replicated write, so it avoids a loop in Python.
         return list(filter(None, map(self._peers.receivers.get, self._ready)))
 
-    def _count_connections(self) -> None:
-        self._clients.count_connections(monotonic())
-        # Clients over the limit must not get in through the direct port.
-        is_full = self._clients.connections.without_room
-        self._offer(0 if is_full else self._direct_port)
+    def _on_channel_arrived(self, ticket_number: bytes, descriptor: int) -> None:
+        """Give the core a new connection that will transfer a part of a large value."""
+        drive(self._core, self, ChannelArrived(ticket_number, descriptor), monotonic())
 
-    def _offer(self, port: int) -> None:
+    def _count_connections(self) -> None:
+        """Recount the clients' connections, and offer the direct port only if there is room."""
+        self._clients.count_connections(monotonic())
+
+        # Clients over the limit must not get in through the direct port.
+        is_full = bool(self._clients.connections.without_room)
+        self._offer_direct_port(0 if is_full else self._direct_port_number)
+
+    def _offer_direct_port(self, port: int) -> None:
         """Set the TCP port that new clients are told they may use instead of ZeroMQ; 0 for none.
 
         Without security keys, the reply to a client's handshake names the port. With keys,
@@ -210,9 +235,11 @@ class ShardWorker:
         self._core.reports.direct_port = 0 if self._has_keys else port
 
     def _offer_channels(self) -> None:
-        self._core.engine.parts.use_offer(self._direct.channel_offer(self._direct_port))
+        """Tell the core how clients can open the connections that carry parts of large values."""
+        self._core.engine.parts.use_offer(self._direct.channel_offer(self._direct_port_number))
 
     def _close(self) -> None:
+        """Flush the audit log, close all sockets, and stop the disk process."""
         self._audit.tick(math.inf)
         self._direct.close()
         self._peers.close()
@@ -234,52 +261,61 @@ class ShardWorker:
                 match order:
                     case UseKeys(keys):
                         self._use_keys(keys)
-                        yield self._admit(keys)
+                        yield self._update_credentials(keys)
                     case KeysNotRenewed():
                         self._core.reports.counters["credentials_not_reloaded"] = 1
                     case _:
                         yield order
+
         if self._cold.descriptor in self._ready:
             yield from self._cold.drain()
-        self._clients.listener.mend()  # if new keys have left the port unbound
+
+        self._clients.listener.mend()  # Bind the port again if new keys have left it unbound.
 
     def _use_keys(self, keys: NodeKeys) -> None:
+        """Apply reloaded security keys to both ports, the links to members, and the store."""
         self._clients.use_keys(keys)
-        self._count_connections()  # the port may have read its monitor
+        self._count_connections()  # The client port may have read connection events meanwhile.
         self._direct.use_keys(keys)
         self._offer_channels()
         self._peers.use_keys(keys)
         self._use_rights(keys.restrictions)
-        self._report_keys(keys)
+        self._update_key_counters(keys)
 
-    def _admit(self, keys: NodeKeys) -> UseCredentials:
-        before = self._credentials
+    def _update_credentials(self, keys: NodeKeys) -> UseCredentials:
+        """Remember the new credentials, and return the order that gives them to the core."""
+        previous_credentials = self._credentials
         self._credentials = keys.credentials
-        return UseCredentials(Admitted(self._credentials, before))
+        return UseCredentials(Admitted(self._credentials, previous_credentials))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
         can_invent_names = any(rights.can_invent_names for rights in restrictions.values())
         self._core.engine.store.use_rights(can_invent_names=can_invent_names)
 
-    def _report_keys(self, keys: NodeKeys) -> None:
+    def _update_key_counters(self, keys: NodeKeys) -> None:
+        """Show in the node's status that its keys are loaded, and how many old sets remain."""
         counters = self._core.reports.counters
         counters["old_credentials"] = len(keys.old_folders)
         counters["credentials_not_reloaded"] = 0
 
     def serve_tcp(self, now: float) -> None:
+        """Give the direct port a turn, if it may have input or its timer is due."""
         ready = self._ready
         direct = self._direct
-        others = len(ready) - (self._clients.socket in ready)
-        if others or now >= direct.due:
+        # Hot path: skip the direct port in the common case that only the client port is ready.
+        client_port_events = 1 if self._clients.socket in ready else 0
+        if len(ready) > client_port_events or now >= direct.due:
             direct.turn(ready, now)
 
     def do_chores(self, now: float) -> None:
+        """Do the periodic work: measure unread requests, and update the audit log."""
         self._poller.has_used_zmq = True  # rebinding a port also uses its socket
         for identity in self._clients.count_unread_requests(now):
             self._loop.frames_arriving(identity)
         self._audit.tick(now)
 
     def is_clogged(self, identity: bytes) -> bool:
+        """Return whether a client has too many unread answers to be sent more."""
         if len(identity) == ID_BYTES:
             return self._direct.is_clogged(identity)
         return self._clients.unread_answers.is_clogged(identity)
@@ -287,26 +323,41 @@ class ShardWorker:
     # --- the core's `Outbound` --------------------------------------------------------------------
 
     def tell_control(self, report: ShardReport) -> object:
+        """Send a report to the control thread. At a stop, first save the missed changes."""
         if type(report) is StoreClosed and (report.missed_changes or self._had_missed_changes):
-            report = save_missed_changes(self._settings, report)  # no request waits any more
+            # Blocking on the disk is acceptable here, because no request is waiting any more.
+            report = save_missed_changes(self._settings, report)
         return self._tell_control(report)
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
-        if len(identity) == ID_BYTES:
+        """Send a reply on the port on which its request arrived; return False if it is not sent."""
+        is_direct_connection = len(identity) == ID_BYTES
+        if is_direct_connection:
             return self._direct.reply(identity, encode_reply(reply))
+
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
             reply = self._with_ticket(identity, reply)
+
+        # A small message follows a large encrypted reply, so that the port can tell when the reply
+        # has left ZeroMQ's memory. See `ClientPort.send`.
         trailer = None
         if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
             notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
             trailer = encode_reply(notice)
-        return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000, trailer)
+
+        now = reply.clock_ms / 1000
+        return self._clients.send(identity, encode_reply(reply), now, trailer)
 
     def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
-        key = self._clients.key_of(identity)
-        port = self._offered_port
-        ticket = self._direct.ticket(key, port) if key and port else None
-        return replace(welcome, body=ticket.encode()) if ticket else welcome
+        """Add a ticket for the direct port to a handshake's reply, if the client can have one."""
+        client_key = self._clients.key_of(identity)
+        if not client_key or not self._offered_port:
+            return welcome
+
+        ticket = self._direct.ticket(client_key, self._offered_port)
+        if ticket is None:
+            return welcome
+        return replace(welcome, body=ticket.encode())
 
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes

@@ -14,8 +14,8 @@ from contextlib import suppress
 from tiercluster.common.clock import monotonic
 from tiercluster.node.monitoring.page.life import Life
 
-CHECK_S = 5.0  # between checks, unless the watchdog needs them more often
-CHECKS = 4  # checks per watchdog timeout
+CHECK_INTERVAL_S = 5.0  # between checks, unless the watchdog needs them more often
+CHECKS_PER_TIMEOUT = 4  # of the watchdog
 
 
 class Supervisor:
@@ -27,9 +27,12 @@ class Supervisor:
 
     def __init__(self, environ: Mapping[str, str], life: Callable[[], Life]) -> None:
         path = environ.get("NOTIFY_SOCKET", "")
-        self._path = "\0" + path[1:] if path.startswith("@") else path  # an abstract address
+        if path.startswith("@"):  # systemd's notation for an abstract socket address
+            path = "\0" + path.removeprefix("@")
+        self._path = path
+
         self._life = life
-        self._watchdog_s = _watchdog_s(environ)
+        self._watchdog_timeout_s = _watchdog_timeout_s(environ)
         self._status = ""
         self._ended = threading.Event()
 
@@ -56,24 +59,31 @@ class Supervisor:
             notifier.sendto("\n".join(lines).encode(), self._path)
 
     def _run(self) -> None:
-        pause_s = min(CHECK_S, self._watchdog_s / CHECKS)
+        pause_s = min(CHECK_INTERVAL_S, self._watchdog_timeout_s / CHECKS_PER_TIMEOUT)
         while not self._ended.wait(pause_s):
             self.notify(*self.due_lines(monotonic()))
 
     def due_lines(self, now: float) -> list[str]:
         """Return the status line if it has changed, and WATCHDOG=1 if no worker hangs."""
         life = self._life()
-        lines = [f"STATUS={life.status}"] if life.status != self._status else []
-        self._status = life.status
-        is_alive = now - life.turned_at < self._watchdog_s / 2
-        return [*lines, "WATCHDOG=1"] if is_alive else lines
+        lines = []
+        if life.status != self._status:
+            lines.append(f"STATUS={life.status}")
+            self._status = life.status
+
+        has_run_recently = now - life.turned_at < self._watchdog_timeout_s / 2
+        if has_run_recently:
+            lines.append("WATCHDOG=1")
+        return lines
 
 
-def _watchdog_s(environ: Mapping[str, str]) -> float:
-    """How long systemd waits for WATCHDOG=1; infinite if it does not watch this process."""
+def _watchdog_timeout_s(environ: Mapping[str, str]) -> float:
+    """Return how long systemd waits for WATCHDOG=1; infinity if it does not watch this process."""
     microseconds = environ.get("WATCHDOG_USEC", "")
-    process = environ.get("WATCHDOG_PID", "")
-    is_watched = (
-        microseconds.isdecimal() and int(microseconds) and process in ("", str(os.getpid()))
-    )
-    return int(microseconds) / 1e6 if is_watched else float("inf")
+    watched_pid = environ.get("WATCHDOG_PID", "")
+
+    is_enabled = microseconds.isdecimal() and int(microseconds) > 0
+    is_for_this_process = watched_pid in ("", str(os.getpid()))
+    if is_enabled and is_for_this_process:
+        return int(microseconds) / 1e6
+    return float("inf")

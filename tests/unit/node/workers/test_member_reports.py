@@ -26,7 +26,7 @@ def test_a_node_that_is_late_has_its_last_answer_for_a_while(
     assert set(reports.collect(cluster.map)) == {"n2", "n3"}
     cluster["n2"].script(Kind.STATUS, lambda request: None)
     assert set(reports.collect(cluster.map)) == {"n2", "n3"}
-    monkeypatch.setattr(http, "KEPT_S", 0.2)  # less than the wait for an answer
+    monkeypatch.setattr(http, "MAX_STATUS_AGE_S", 0.2)  # less than the wait for an answer
     monkeypatch.setattr(http, "ANSWER_S", 0.5)
     assert "n2" not in reports.collect(cluster.map)
     reports.close()

@@ -76,12 +76,12 @@ def test_members_are_asked_once_a_second_however_many_read_the_page(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     members = Members("n1", None)
-    monkeypatch.setattr(http, "FRESH_S", 1000.0)
+    monkeypatch.setattr(http, "SNAPSHOT_TTL_S", 1000.0)
     shown = http.StatusPage(view, members)
     for since in range(5):
         assert json.loads(shown.document(since))["node"] == "n1"
     assert members.asked == 1
-    monkeypatch.setattr(http, "FRESH_S", 0.0)
+    monkeypatch.setattr(http, "SNAPSHOT_TTL_S", 0.0)
     shown.document(0)
     assert members.asked == 2
 
@@ -92,7 +92,7 @@ def test_members_take_turns_to_tell_their_usage(monkeypatch: pytest.MonkeyPatch)
             return {m.id: NodeUsage(age_s=0.0) for m in tier_map.members[: http.MAX_MEMBERS]}
 
     monkeypatch.setattr(http, "MAX_MEMBERS", 2)
-    monkeypatch.setattr(http, "USAGE_FRESH_S", 0.0)
+    monkeypatch.setattr(http, "USAGE_TTL_S", 0.0)
     others = TierMap(members=tuple(Member(f"m{n}", f"a:{n}") for n in (1, 2, 3)))
     seen = replace(view(), map=others)
     shown = http.StatusPage(lambda: seen, Counted("n1", None))
