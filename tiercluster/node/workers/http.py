@@ -296,6 +296,7 @@ class _BoundedRequestHandler(BaseHTTPRequestHandler):
         self.wfile.write(b"HTTP/1.0 %b\r\nContent-Length: 0\r\n\r\n" % status)
 
     def _send(self, response: Response) -> None:
+        """Write a response to the client, with the port's security headers."""
         self.send_response(response.status)
         self.send_header("Content-Type", response.content_type)
         self.send_header("Content-Length", str(len(response.body)))

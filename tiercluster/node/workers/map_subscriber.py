@@ -106,6 +106,7 @@ class MapSubscriberWorker:
     # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Handle replies and queued messages until stopped, and then close the connection."""
         while not self._stopping.is_set():
             self._turn(monotonic())
             links = [self._link] if self._link else []

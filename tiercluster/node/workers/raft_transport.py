@@ -190,6 +190,7 @@ class ZmqWire:
             os.write(self._wake_write_fd, b"w")
 
     def close(self) -> None:
+        """Close all sockets, discarding unsent messages, and close the wake-up pipe."""
         self._context.destroy(linger=0)
         os.close(self._wake_read_fd)
 
